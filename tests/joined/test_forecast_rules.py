@@ -150,6 +150,12 @@ def test_the_advice_names_shared_steps_only_if_a_run_of_unknown_length_would_lea
     assert recommend(script, rows_of(script), GIGABIT).options == options
 
 
+def test_the_advice_saves_a_restart_with_divided_epochs():
+    script = profile(**SLICED, repeated=7.5)
+    advice = recommend(script, rows_of(script), GIGABIT)
+    assert advice.options == ("--divide", "epochs") and "much slower" in advice.text
+
+
 def test_slices_of_batch_norm_are_not_called_the_same_model():
     script = profile(**SLICED, batch_size=128)
     assert "slices may change the model" in recommend(script, rows_of(script), GIGABIT).text

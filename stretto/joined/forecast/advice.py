@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from stretto.hooks.settings import ALLREDUCE_BY_BITS
+from stretto.hooks.shared.recipes import EPOCHS
 from stretto.joined.forecast.estimates import AssumedLink, RunEstimate, estimate
 from stretto.joined.forecast.profile import ScriptProfile
 
@@ -64,8 +65,22 @@ def recommend(profile: ScriptProfile, rows: Sequence[RunEstimate], link: Assumed
         return named
     best = _find_best([row for row in rows if row.bits or row.machines <= _MOST_WITH_LOCAL_STEPS])
     stay = f"Stay on one machine, since more would gain little or nothing on a link of {link.name}:"
-    lines = _find_accumulation(profile, (best or rows[0]).machines, link), _describe(profile, best) if best else stay
-    return Recommendation("\n".join(filter(None, lines)), best.machines if best else 0)
+    accumulation = _find_accumulation(profile, (best or rows[0]).machines, link)
+    if best is None:
+        return Recommendation("\n".join(filter(None, (accumulation, stay))))
+    restart = _explain_restart(profile, best)
+    text = "\n".join(filter(None, (accumulation, restart, _describe(profile, best))))
+    return Recommendation(text, best.machines, ("--divide", "epochs") if restart else ())
+
+
+def _explain_restart(profile: ScriptProfile, row: RunEstimate) -> str:
+    """Return why the default would start the scripts again with divided epochs; empty if it would not."""
+    begins_with_epochs = profile.timed_division.has_shards and profile.whole is None
+    if profile.options.divide != "auto" or row.division != EPOCHS or begins_with_epochs:
+        return ""
+    if profile.division_on(row.machines).has_shards:
+        return f"{row.machines} machines cannot share these steps, so --divide epochs saves a restart."
+    return "Shared steps would be much slower than divided epochs, so --divide epochs saves a restart."
 
 
 def _find_best(rows: Sequence[RunEstimate]) -> RunEstimate | None:
