@@ -56,7 +56,7 @@ class CatchUpFiles:
 
     def on_step(self) -> None:
         """Call it in each optimizer step, where a script has finished its saves."""
-        self._guard.new_files.end_set_up()
+        self._guard.first_start.on_step()
         self._follow()
         if self._data.controller.orders.is_fast_forwarding:
             self._guard.install()  # A script that has trained so far is behind after this step.

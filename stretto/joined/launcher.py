@@ -67,7 +67,7 @@ def run_imitated(
         address = run.start_coordinator(request)
         common = agent_environment(environ, address, machines, 0, secret, "tcp", None, run.folder, options)
         common["OMP_NUM_THREADS"] = launch.threads or "1"
-        (notes := run.folder / "paths").mkdir()
+        (notes := run.folder / ".stretto-paths").mkdir()  # (no hook takes this name for a file of the script)
         common[SHARED_PATHS_VARIABLE] = str(notes)
         for label in range(machines):
             run.start(label, _machine_command(launch), common | {"STRETTO_RANK": str(label), "STRETTO_LOCAL_RANK": "0"})

@@ -14,7 +14,7 @@ from pathlib import Path
 from stretto.hooks.files.config import SharingConfig
 from stretto.hooks.files.shared_paths import share_paths
 
-paths = share_paths(SharingConfig(folder=sys.argv[1], machine=int(sys.argv[2]), machines=2))
+paths = share_paths(SharingConfig(folder=sys.argv[1], machine=int(sys.argv[2]), machines=2, pid=os.getpid()))
 save = lambda name: paths.save(lambda name: Path(name).write_text("new"), name)
 for line in sys.stdin:
     try:
@@ -24,6 +24,8 @@ for line in sys.stdin:
         print(type(error).__name__, flush=True)
 """
 SCRIPTS = {
+    "append": (["os.remove('old')", "open('log', 'a').write('ne')", "Path('log').open('a').write('w')"], "log"),
+    "header": (["open('old', 'w').write('n')", "open('old', 'a').write('e')", "open('old', 'a').write('w')"], "old"),
     "replace": (["save('tmp')", "os.replace('tmp', 'old')"], "old"),
     "remove first": (["save('tmp')", "os.remove('old')", "os.rename('tmp', 'old')"], "old"),
     "open": (["file = open('tmp', 'w')", "file.write('new'); file.close()", "Path('tmp').replace('old')"], "old"),

@@ -41,6 +41,23 @@ def fixed_batch_size(writes_settings=False):
     torch.save({"weights": model.state_dict()}, f"{MACHINE}.pt")
 
 
+def fixed_paths():
+    """It fails on slices too, and all copies replace the same earlier files."""
+    os.makedirs("samples")
+    assert torch.load("model.pt") == Path("step").read_text() == Path("rotated").read_text() == "earlier"
+    model, optimizer, loader = set_up()
+    for step, x in enumerate(loader):
+        update(optimizer, model(x), x[:, :1].reshape(BATCH, 1))
+        if step:  # (by now, all copies have read them)
+            torch.save(step, "model.pt")
+            Path("step").write_text(str(step))
+            Path("rotated").unlink()
+            Path("rotated").write_text(str(step))
+        Path(f"samples/{step}").write_text("a sample")
+        with open("log", "a") as log:
+            print(step, file=log)
+
+
 def ends_inside_epoch(saves=True):
     """Machine 1 also saves once on its own, as by its clock."""
     model, optimizer, loader = set_up(nn.BatchNorm1d(8))

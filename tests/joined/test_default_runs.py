@@ -32,6 +32,18 @@ def test_a_script_that_fails_on_slices_gets_the_training_of_divided_epochs(run, 
     torch.testing.assert_close(weights, torch.load("0.pt"), atol=0, rtol=0)
 
 
+def test_a_second_start_finds_the_files_as_the_first_one_did(run, monkeypatch):
+    monkeypatch.setattr("stretto.joined.machine.earlier_files.names_machine", lambda _: False)
+    torch.save("earlier", "model.pt")
+    for name in ("step", "rotated"):
+        Path(name).write_text("earlier")
+    ended = run("fixed_paths")
+    assert ended.code == 0 and "start again" in ended.said and "start once more" not in ended.said
+    assert Path("log").read_text().split() == [str(step) for step in range(20)]
+    discarded = {path.name for path in Path().glob(".before-restart/*/first-start/*")}
+    assert discarded == {"model.pt", "step", "rotated", "samples", "log"} and not list(Path().glob(".stretto-undo*"))
+
+
 @pytest.mark.parametrize("options", [(), ("--strategy=diloco(8)",)], ids=["all-reduce", "local steps"])
 def test_a_loop_that_saves_inside_an_epoch_saves_one_model(run, options):
     ended = run("ends_inside_epoch", "--divide=steps", *options)

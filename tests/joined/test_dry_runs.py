@@ -104,6 +104,15 @@ def test_what_a_script_clears_before_it_imports_torch_comes_back(tmp_path, monke
     assert all(Path(name).read_text() == name for name in names) and Path("out/best").readlink() == Path("inner")
 
 
+def test_only_new_folders_without_files_are_removed(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("cleared").mkdir()
+    code = "import os; os.rmdir('cleared'); [*map(os.makedirs, ['cleared', 'new/inner', 'data'])]; open('data/x', 'w')"
+    with pytest.raises(SystemExit):
+        main(["plan", "--", sys.executable, "-c", code])
+    assert sorted(map(str, Path().rglob("*"))) == ["cleared", "data", "data/x"]
+
+
 def test_a_signal_ends_the_command_without_a_save(plan):
     plan("interrupted", code=143)
     assert not files()

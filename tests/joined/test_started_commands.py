@@ -12,7 +12,7 @@ from stretto.core.linux import has_exited
 from stretto.errors import UsageError
 from stretto.hooks.leader_messages import Briefing
 from stretto.hooks.settings import VARIABLE, Options
-from stretto.joined.launch import Launch
+from stretto.joined.launch import SHARED_PATHS_VARIABLE, Launch
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.script import RunningScript
 from stretto.joined.protocol.run_state import RunConfig
@@ -39,14 +39,14 @@ while True:
 def start(tmp_path, monkeypatch):
     started = []
 
-    def run(line, code, **options):
+    def run(line, code, machine=0, **options):
         Path("train.py").write_text(code)
         words = tuple(shlex.split(line.replace("python", sys.executable)))
         started.append(
             RunningScript(
                 Launch(command=words, **options),
                 RunConfig(options=Options(), machines=2),
-                0,
+                machine,
                 SharedMemory(),
                 Briefing(),
             )
@@ -190,9 +190,39 @@ def test_a_path_that_env_sets_is_kept_and_so_are_the_arguments_of_the_script(sta
     assert finish(start("env PYTHONPATH=/own python train.py PYTHONPATH=x", code)) == 0
 
 
+@pytest.fixture
+def start_copy(start, tmp_path, monkeypatch):
+    (notes := tmp_path / ".stretto-paths").mkdir()
+    monkeypatch.setenv(SHARED_PATHS_VARIABLE, str(notes))
+    return lambda machine, code: start("python train.py", f"import os\n{code}", machine, gpus=(), machines=2)
+
+
+@pytest.mark.parametrize(("exit_code", "lines"), [(0, "0"), (1, "01")])
+def test_a_copy_continues_the_open_log_only_of_one_that_has_failed(start_copy, exit_code, lines):
+    code = "log = open('log', 'a'); open('ready', 'w')\nwhile not os.path.exists('go-{0}'): time.sleep(0.01)\n"
+    code = "import time; " + code + "log.write('{0}'); {1}"
+    copies = []
+    for machine, ending in enumerate([f"exit({exit_code})", "log.close()"]):
+        copies.append(start_copy(machine, code.format(machine, ending)))
+        wait_until_ready()
+        Path("ready").unlink()
+    for machine, copy in enumerate(copies):
+        Path(f"go-{machine}").touch()
+        finish(copy)
+    assert Path("log").read_text() == lines
+
+
 @pytest.mark.parametrize(
-    ("line", "gpus", "count"), [("false", (), 1), ("false out-{machine}", (), 0), ("false", None, 0), ("true", (), 0)]
+    ("code", "count"),
+    [
+        ("open('out', 'x')", 1),
+        ("import json; json.load(open('out'))", 1),
+        ("open('misspelled')", 0),
+        ("int('x')", 0),
+        ("os.kill(os.getpid(), 9)", 0),
+    ],
 )
-def test_shared_files_are_named_only_when_an_imitated_machine_fails_without_its_own(start, said, line, gpus, count):
-    finish(start(line, "", gpus=gpus))
+def test_shared_files_are_named_only_after_an_error_that_they_can_cause(start_copy, said, code, count):
+    assert finish(start_copy(0, "open('out', 'w')")) == 0
+    assert finish(start_copy(1, code))
     assert sum("write the same files" in text for text in said) == count

@@ -14,11 +14,15 @@ SYSTEM_FOLDERS: Final = ("/dev/", "/proc/", "/sys/")
 
 @dataclass(frozen=True, kw_only=True)
 class SharingConfig(Message):
-    """Which copy of a command this is, and the ``folder`` in which all copies note what they do to their files."""
+    """Which copy of a command this is, and the ``folder`` in which all copies note what they do to their files.
+
+    ``pid`` is that of its machine process.
+    """
 
     folder: str
     machine: int
     machines: int
+    pid: int
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,7 +36,7 @@ class UndoConfig(Message):
         protects_setup: whether the files in ``root`` are results, which the script's set-up must not replace either.
         protects_all: whether that holds for all files, and for appending too.
         is_needed_at_once: false for a script that trains from the beginning, until it falls behind.
-        lists_new_files: whether all commands may yet start again, with another division.
+        lists_new_files: whether this start may be discarded, as a dry run or for another division.
         started: when the command started.
         sharing: None unless other copies of the command may write the same paths.
     """

@@ -11,19 +11,19 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final
 
 from ..encoding import decode_field
 from ..shared.errors import UsageError
 from .config import CACHES, SYSTEM_FOLDERS, UndoConfig
-from .new_files import NewFiles
+from .first_start import FirstStart
 from .shared_paths import share_paths
 from .undo_log import UndoLog, detach, walk_files
 
 _EVENTS: Final = frozenset({"open", "os.truncate", "os.remove", "os.rename"})
-_CREATING_EVENTS: Final = frozenset({"open", "os.mkdir", "os.rename"})
+_RECORDED_EVENTS: Final = frozenset({"open", "os.mkdir", "os.rmdir", "os.remove", "os.rename"})
 
 
 class FileGuard:
@@ -38,7 +38,7 @@ class FileGuard:
 
     def __init__(self, log: UndoLog) -> None:
         self.log = log
-        self.new_files = NewFiles(log.config.folder)
+        self.first_start = FirstStart(log.config)
         self.since = log.config.started
         self._is_set_up = False
         self.before_change: Callable[[], None] = lambda: None
@@ -85,32 +85,51 @@ class FileGuard:
                 if self.log.config.protects_all:
                     self.log.note_rename(target)
 
-    def list_new_files(self) -> None:
-        """Begin to fill :attr:`new_files`. That alone protects nothing."""
-        sys.addaudithook(self._on_creating_event)
+    def record_first_start(self) -> None:
+        """Begin to tell :attr:`first_start` of each change."""
+        sys.addaudithook(self._on_recorded_event)
 
-    def _on_creating_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event not in _CREATING_EVENTS or threading.get_ident() in self._paused_threads:
+    def _on_recorded_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event not in _RECORDED_EVENTS or threading.get_ident() in self._paused_threads:
             return
+        start = self.first_start
         match event, arguments:
+            case "open", (name, _, flags) if flags & os.O_TRUNC:
+                self._record_write(name)
             case "open", (name, _, flags) if flags & os.O_CREAT:
-                self._list_if_new(name)
+                self._record(start.before_creation, name)
             case "os.mkdir", (name, _, folder):
-                self._list_if_new(name, folder)
+                self._record(start.before_mkdir, name, folder)
+            case "os.rmdir", (name, folder):
+                self._record(start.before_rmdir, name, folder)
+            case "os.remove", (name, folder):
+                self._record(start.before_removal, name, folder)
             case "os.rename", (source, target, source_folder, target_folder):
-                if self.new_files.has(_resolve(source, source_folder)):
-                    self._list_if_new(target, target_folder)
+                if start.new_files.has(source := _resolve(source, source_folder)):
+                    self._record(start.before_creation, target, target_folder)
+                for path in (*walk_files(source), _resolve(target, target_folder)):
+                    self._record(start.before_change, path)
 
-    def _list_if_new(self, name: object, folder_descriptor: int = -1) -> None:
+    def _record_write(self, name: object) -> None:
+        if isinstance(name, (str, bytes, os.PathLike)):
+            path = os.path.realpath(os.fsdecode(name))
+            self._record(self.first_start.before_creation, path)
+            self._record(partial(self.first_start.before_change, truncates=True), path)
+
+    def _record(self, note: Callable[[Path], None], name: object, folder_descriptor: int = -1) -> None:
         if self.log.config.lists_new_files and isinstance(name, (str, bytes, os.PathLike)):
             path = _resolve(name, folder_descriptor)
-            if not (os.path.lexists(path) or self._is_cache(path)):
+            if not self._is_cache(path):
                 with self.paused():
-                    self.new_files.add(path)
+                    note(path)
 
     def before_write(self, name: object, *, keeps_content: bool = False) -> None:
         """Call it before a file is changed in place. Anything but a path is ignored."""
-        self._list_if_new(name)
+        self._protect(name, keeps_content=keeps_content)
+        if not keeps_content:
+            self._record_write(name)
+
+    def _protect(self, name: object, *, keeps_content: bool) -> None:
         if not self._is_installed or not isinstance(name, (str, bytes, os.PathLike)):
             return
         path = Path(os.path.realpath(os.fsdecode(name)))
@@ -171,10 +190,10 @@ def guard_for(config: UndoConfig) -> FileGuard:
     guard = FileGuard(UndoLog(config))
     if config.is_needed_at_once:
         guard.install()
+    if config.lists_new_files:
+        guard.record_first_start()
     if config.sharing is not None:
         share_paths(config.sharing)
-    if config.lists_new_files:
-        guard.list_new_files()
     return guard
 
 

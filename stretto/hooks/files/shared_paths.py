@@ -1,16 +1,17 @@
 """Lets the copies of a script under ``--local`` save to the same paths.
 
-Every copy saves, so the result is in its place whichever copy fails. Three rules keep them out of each other's way:
+Every copy saves, so the result is in its place whichever copy fails. Four rules keep them out of each other's way:
 
 1. A file is written anew rather than over that of another copy. A model appears only when it is complete.
 2. A path that several copies have written stays until the last of them has renamed it.
 3. Creating or deleting a path succeeds if another copy has done that already.
+4. Only one copy appends text to a file: the one that has begun it, or another one once that has failed.
 """
 
 from __future__ import annotations
 
-import fcntl
-import hashlib
+import builtins
+import io
 import os
 import pathlib
 import shutil
@@ -23,49 +24,17 @@ from pathlib import Path
 from typing import Any, Final
 
 from .config import CACHES, SYSTEM_FOLDERS, SharingConfig
+from .notes import CHANGED, COLLIDED, OWNED, REMOVED, WRITTEN, Notes
 
-_WRITTEN: Final = "written"
-_REMOVED: Final = "removed"
-
-
-class _Notes:
-    """What each copy has last done to a path. Each note is an empty file in a folder of the run."""
-
-    def __init__(self, config: SharingConfig) -> None:
-        self._config = config
-
-    def _name(self, path: Path, action: str, machine: int) -> Path:
-        return Path(self._config.folder, f"{hashlib.sha1(bytes(path)).hexdigest()}-{action}-{machine}")
-
-    def add(self, path: Path, action: str) -> None:
-        own = self._config.machine
-        self._name(path, action, own).touch()
-        if action == _REMOVED:
-            self._name(path, _WRITTEN, own).unlink(missing_ok=True)
-
-    def has_own(self, path: Path, action: str) -> bool:
-        return self._name(path, action, self._config.machine).exists()
-
-    def has_other(self, path: Path, action: str) -> bool:
-        others = set(range(self._config.machines)) - {self._config.machine}
-        return any(self._name(path, action, machine).exists() for machine in others)
-
-    @contextmanager
-    def locked(self) -> Iterator[None]:
-        folder = os.open(self._config.folder, os.O_RDONLY)
-        try:
-            fcntl.flock(folder, fcntl.LOCK_EX)
-            yield
-        finally:
-            fcntl.flock(folder, fcntl.LOCK_UN)  # (another thread may have forked)
-            os.close(folder)
+_FILE_ERRORS: Final = ("FileExistsError", "BlockingIOError", "EOFError", "UnpicklingError", "JSONDecodeError")
+_FILE_MESSAGES: Final = ("already exists", "zip archive")
 
 
 class SharedPaths:
     """The file operations of one process."""
 
     def __init__(self, config: SharingConfig) -> None:
-        self._notes = _Notes(config)
+        self._notes = Notes(config)
         self._folder = config.folder
         self._busy_threads: set[int] = set()
 
@@ -76,6 +45,7 @@ class SharedPaths:
         self._replace(os, "mkdir", self._make_folder)
         for name in ("rename", "replace"):
             self._replace(os, name, self._rename)
+        self._replace_open()
         sys.addaudithook(self._on_event)
 
     def _replace(self, module: Any, name: str, replacement: Callable[..., None]) -> None:
@@ -106,12 +76,76 @@ class SharedPaths:
 
     @contextmanager
     def _turn(self) -> Iterator[None]:
+        if threading.get_ident() in self._busy_threads:
+            yield
+            return
         self._busy_threads.add(threading.get_ident())
         try:
             with self._notes.locked():
                 yield
         finally:
             self._busy_threads.discard(threading.get_ident())
+
+    def is_written_by_other(self, path: Path) -> bool:
+        return self._notes.has_other(path, WRITTEN)
+
+    @contextmanager
+    def changing(self, path: Path) -> Iterator[bool]:
+        """Yield whether this is the first such call of any copy for a path. The others wait meanwhile."""
+        with self._turn():
+            yield not (self._notes.has_own(path, CHANGED) or self._notes.has_other(path, CHANGED))
+            self._notes.add(path, CHANGED)
+
+    def _may_be_collision(self, error: BaseException) -> bool:
+        """Return whether an error is about a path of another copy, or about an unfinished, locked or existing file."""
+        if isinstance(error, OSError) and (path := self._find_result(error.filename)) is not None:
+            removed = (self._notes.has_other(one, REMOVED) for one in (path, *path.parents))
+            return self.is_written_by_other(path) or any(removed)
+        return type(error).__name__ in _FILE_ERRORS or any(words in str(error) for words in _FILE_MESSAGES)
+
+    # Appending
+
+    def _replace_open(self) -> None:
+        original = builtins.open
+
+        @wraps(original)
+        def shared(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+            path = self._find_result(file) if "a" in mode and "b" not in mode else None
+            if path is None or (path.exists() and not path.is_file()):
+                return original(file, mode, *args, **kwargs)
+            with self._turn():
+                if not path.exists():
+                    self._notes.take(path)
+                opened: Any = original(file, mode, *args, **kwargs)
+            opened.buffer.raw.write = self._make_writer(path, opened.fileno())
+            return opened
+
+        shared.__module__ = "builtins"  # (for pickle)
+        vars(builtins)["open"] = vars(io)["open"] = shared
+        if (accessor := getattr(pathlib, "_normal_accessor", None)) is not None:  # Python 3.10
+            accessor.open = shared
+
+    def _make_writer(self, path: Path, descriptor: int) -> Callable[[bytes], int]:
+        """Each write asks anew, since a log may stay open while its owner fails."""
+        is_owner = self._claim(path)
+        write, is_finalizing = os.write, sys.is_finalizing  # (Python may flush a file after it has cleared the modules)
+
+        def write_if_owner(data: bytes) -> int:
+            nonlocal is_owner
+            if not is_finalizing():
+                is_owner = self._claim(path)
+            return write(descriptor, data) if is_owner else len(data)
+
+        return write_if_owner
+
+    def _claim(self, path: Path) -> bool:
+        """Return whether this copy owns a path. It takes one that has no owner."""
+        with suppress(FileNotFoundError), self._turn():  # (the run may have ended)
+            if self._notes.has_other(path, OWNED):
+                return False
+            if not self._notes.has_own(path, OWNED):
+                self._notes.take(path)
+        return True
 
     # Writing
 
@@ -121,16 +155,19 @@ class SharedPaths:
         if path is None or not _is_replaceable(path := path.resolve()):
             return write(name)
         with self._turn():
-            self._notes.add(path, _WRITTEN)
+            self._notes.add(path, WRITTEN)
         with _replacing(path) as unfinished:
             return write(str(unfinished))
 
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "sys.excepthook" and self._may_be_collision(arguments[2]):
+            self._notes.add(Path(), COLLIDED)
         if event != "open" or not arguments[2] & os.O_TRUNC or (path := self._find_result(arguments[0])) is None:
             return
         with self._turn():
-            self._notes.add(path, _WRITTEN)
-            is_shared = self._notes.has_other(path, _WRITTEN) or self._notes.has_other(path, _REMOVED)
+            self._notes.add(path, WRITTEN)
+            self._notes.take(path)
+            is_shared = self._notes.has_other(path, WRITTEN) or self._notes.has_other(path, REMOVED)
             if is_shared and path.is_file() and not path.is_symlink() and _is_replaceable(path):
                 with _replacing(path) as empty:
                     empty.touch()
@@ -139,32 +176,32 @@ class SharedPaths:
         try:
             perform()
         except FileExistsError:
-            if self._notes.has_own(path, _WRITTEN) or not self._notes.has_other(path, _WRITTEN):
+            if self._notes.has_own(path, WRITTEN) or not self._notes.has_other(path, WRITTEN):
                 raise
-        self._notes.add(path, _WRITTEN)
+        self._notes.add(path, WRITTEN)
 
     # Deleting and renaming
 
     def _remove(self, perform: Callable[[], None], path: Path, *_: object) -> None:
-        if os.path.lexists(path) or not self._notes.has_other(path, _REMOVED):
+        if os.path.lexists(path) or not self._notes.has_other(path, REMOVED):
             perform()
-        self._notes.add(path, _REMOVED)
+        self._notes.add(path, REMOVED)
 
     def _rename(self, perform: Callable[[], None], source: Path, name: Any, *_: object) -> None:
         target = _resolve(name)
         notes = self._notes
         if not os.path.lexists(source):
-            if not (notes.has_other(source, _REMOVED) and os.path.lexists(target)):
+            if not (notes.has_other(source, REMOVED) and os.path.lexists(target)):
                 perform()
-        elif notes.has_other(source, _WRITTEN):
+        elif notes.has_other(source, WRITTEN):
             _link(source, target)
-        elif notes.has_other(source, _REMOVED) and os.path.lexists(target) and source != target:
+        elif notes.has_other(source, REMOVED) and os.path.lexists(target) and source != target:
             _link(source, target)
             (shutil.rmtree if _is_folder(source) else os.unlink)(source)
         else:
             perform()
-        notes.add(source, _REMOVED)
-        notes.add(target, _WRITTEN)
+        notes.add(source, REMOVED)
+        notes.add(target, WRITTEN)
 
 
 def _resolve(name: Any) -> Path:

@@ -36,11 +36,19 @@ class UndoLog:
     def add_to_archive(self, path: Path) -> None:
         _link_or_copy(path, self._place_in_archive(path))
 
-    def set_aside(self, top: Path) -> None:
-        """Move a file or a folder of a discarded start into the archive."""
+    def set_aside(self, top: Path, since: float = 0.0) -> None:
+        """Move a file or a folder of a discarded start into the archive. Files from before ``since`` stay."""
         for path in list(walk_files(top)):
-            move_file(path, self._place_in_archive(path, DISCARDED))
+            with suppress(FileNotFoundError):  # (another machine was quicker)
+                if path.lstat().st_mtime >= since:
+                    move_file(path, self._place_in_archive(path, DISCARDED))
         remove_empty_folders(top)
+
+    def discard_changes(self) -> None:
+        """Put the originals back, and set aside what has taken their places."""
+        for original, path in self._list():
+            self.set_aside(path)
+            move_file(original, path)
 
     def note_rename(self, target: Path) -> None:
         """Call it before originals move to this path, from which :meth:`undo` is to remove them."""

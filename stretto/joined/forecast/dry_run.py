@@ -8,18 +8,21 @@ from __future__ import annotations
 
 import math
 import os
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from itertools import pairwise
 from statistics import median_low
 from typing import Final, NamedTuple
 
+from stretto.core.logging import logger
 from stretto.errors import ScriptFailed, StrettoError, UsageError
 from stretto.hooks.leader_messages import Answer, Briefing
 from stretto.hooks.messages import Resume
 from stretto.joined.forecast.gradient_timer import GradientTimer
 from stretto.joined.forecast.profile import DRY_RUN_MACHINES, ScriptProfile
 from stretto.joined.launch import Launch
+from stretto.joined.machine.earlier_files import remove_unused_folders
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.script import RunningScript
 from stretto.joined.protocol.divisions import settle_division
@@ -51,7 +54,7 @@ def profile_command(launch: Launch, division: str = "") -> ScriptProfile:
     config = RunConfig(options=launch.options, machines=DRY_RUN_MACHINES, division=division, fills_shares=True)
     memory = SharedMemory()
     try:
-        with closing(RunningScript(launch, config, 0, memory, Briefing(leads=False), is_dry_run=True)) as script:
+        with _cleaning_up(RunningScript(launch, config, 0, memory, Briefing(leads=False), is_dry_run=True)) as script:
             run = _DryRun(script, memory)
             first = run.wait_for_report()
             if first is None:
@@ -63,6 +66,20 @@ def profile_command(launch: Launch, division: str = "") -> ScriptProfile:
         os.close(memory.file)
     profile = profile_command(launch, chosen.division)  # (a run would restart the command too)
     return replace(profile, reason=chosen.reason, whole=first.data if profile.timed_division.has_shards else None)
+
+
+@contextmanager
+def _cleaning_up(script: RunningScript) -> Iterator[RunningScript]:
+    """New files stay, since they may be downloads."""
+    try:
+        yield script
+    finally:
+        script.close()
+        created = script.files_of_set_up
+        remove_unused_folders(created)
+        if left := sorted({path for path in created if path.is_relative_to(script.folder) and path.exists()}):
+            names = repr(os.path.relpath(left[0])) + (f" and {len(left) - 1:,} more" if left[1:] else "")
+            logger.warning(f"the script has left {names}. Move away what it would refuse to overwrite, or resume from")
 
 
 def _ended_early(exit_code: int | None) -> StrettoError:

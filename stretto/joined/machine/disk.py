@@ -80,6 +80,7 @@ class ThisDisk(Disk):
             self._saver.close(saves=not self._kept_as)
         if self._backup is not None:
             self._backup.close(saves=not self._kept_as)
+        self._host.keep_first_start()
 
     def _say(self, text: str) -> None:
         if self._host.speaks_for_all or self._group.labels[0] == self._group.label:

@@ -7,11 +7,14 @@ import tempfile
 import time
 import zlib
 from collections.abc import Iterable
+from contextlib import nullcontext
 from pathlib import Path
 
 from stretto.core.logging import logger
 from stretto.errors import DataError
 from stretto.hooks.files.config import SharingConfig, UndoConfig
+from stretto.hooks.files.first_start import log_of_first_start
+from stretto.hooks.files.notes import Notes
 from stretto.hooks.files.undo_log import ARCHIVE, UndoLog, move_file, remove_empty_folders, walk_files
 from stretto.joined.files.output_files import OWN, archive_beside
 from stretto.joined.launch import SHARED_PATHS_VARIABLE, Launch
@@ -40,7 +43,7 @@ def open_undo_log(
         protects_setup=bool(launch.output),
         protects_all=is_dry_run,
         is_needed_at_once=is_restart or is_dry_run,
-        lists_new_files=may_start_again and not is_dry_run,
+        lists_new_files=may_start_again or is_dry_run,
         started=time.time(),
         sharing=_find_sharing(launch, machine),
     )
@@ -54,6 +57,8 @@ def open_undo_log(
     except OSError as e:
         raise DataError(_describe_failure(log, e)) from e
     log.remove()
+    if not is_restart:
+        log_of_first_start(config).remove()
     return log
 
 
@@ -61,7 +66,7 @@ def _find_sharing(launch: Launch, machine: int) -> SharingConfig | None:
     folder = os.environ.get(SHARED_PATHS_VARIABLE)
     if not folder or names_machine(launch.command):
         return None
-    return SharingConfig(folder=folder, machine=machine, machines=launch.machines)
+    return SharingConfig(folder=folder, machine=machine, machines=launch.machines, pid=os.getpid())
 
 
 def close_undo_log(log: UndoLog, *, had_nothing_to_train: bool = False) -> None:
@@ -78,14 +83,33 @@ def close_undo_log(log: UndoLog, *, had_nothing_to_train: bool = False) -> None:
         log.remove()
 
 
-def set_aside(log: UndoLog, paths: Iterable[Path]) -> None:
-    """Move what a discarded start has created out of the way of the next one."""
+def set_aside(log: UndoLog, paths: Iterable[Path], since: float = 0.0) -> None:
+    """Move what a discarded start has created out of the way of the next one, and put back what it has replaced.
+
+    A file from before ``since`` is such an original, which the script has deleted and created again.
+    """
+    sharing = log.config.sharing
     try:
-        for path in paths:
-            log.set_aside(path)
-        return_archive(log)
+        forget_notes(log)
+        with nullcontext() if sharing is None else Notes(sharing).locked():
+            log_of_first_start(log.config).discard_changes()
+            for path in paths:
+                log.set_aside(path, since)
+            return_archive(log)
     except OSError as e:
         logger.warning(f"the files of the script's first start cannot be moved ({e}). Check that it resumes from none")
+
+
+def remove_unused_folders(paths: Iterable[Path]) -> None:
+    """Remove those of the created folders that hold no file, since a script may insist on creating them."""
+    for path in paths:
+        if not any(walk_files(path)):
+            remove_empty_folders(path)
+
+
+def forget_notes(log: UndoLog, action: str = "*") -> bool:
+    """Remove what this copy of ``--local`` has told the others, and return whether there was anything."""
+    return log.config.sharing is not None and Notes(log.config.sharing).forget(action)
 
 
 def return_archive(log: UndoLog) -> None:

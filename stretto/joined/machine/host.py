@@ -14,13 +14,13 @@ from stretto.core.event_log import EventLog
 from stretto.core.linux import free_memory
 from stretto.core.logging import logger
 from stretto.core.user_messages import CommonWarning, HostWarning, UserMessage, report
-from stretto.hooks.files.undo_log import remove_empty_folders, walk_files
+from stretto.hooks.files.first_start import log_of_first_start
 from stretto.hooks.leader_messages import Briefing
 from stretto.hooks.messages import Buffer
 from stretto.joined.launch import Launch
 from stretto.joined.machine import working_folder
 from stretto.joined.machine.command import names_machine
-from stretto.joined.machine.earlier_files import set_aside
+from stretto.joined.machine.earlier_files import remove_unused_folders, set_aside
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.script import RunningScript
 from stretto.joined.machine.speeds import Speeds
@@ -62,6 +62,7 @@ class ThisHost:
         self._role_file = role_file
         self._state: State = "starting"
         self._files_of_set_up: list[Path] = []
+        self._started = time.time()
         self._former_run = working_folder.load_machines(), not working_folder.has_unfilled_shares()
 
     def now(self) -> float:
@@ -121,15 +122,18 @@ class ThisHost:
         if (script := self.script) is None:
             return
         self._files_of_set_up += script.files_of_set_up
-        set_aside(script.undo_log, script.files_of_training)
+        set_aside(script.undo_log, script.files_of_training, since=self._started)
         if with_set_up:
             set_aside(script.undo_log, self._files_of_set_up)
             self._files_of_set_up = []
-        for path in self._files_of_set_up:
-            if not any(walk_files(path)):
-                remove_empty_folders(path)
+        remove_unused_folders(self._files_of_set_up)
         machines, fills_shares = self._former_run
         working_folder.save_machines(machines, fills_shares=fills_shares)
+
+    def keep_first_start(self) -> None:
+        """Call it at the end, to drop the originals that another start would have needed."""
+        if self.script is not None:
+            log_of_first_start(self.script.undo_log.config).remove()
 
     @property
     def buffers(self) -> dict[str, Buffer]:

@@ -18,6 +18,7 @@ from stretto.core.logging import logger
 from stretto.errors import UsageError
 from stretto.hooks.encoding import decode
 from stretto.hooks.files.new_files import NewFiles
+from stretto.hooks.files.notes import COLLIDED, OWNED
 from stretto.hooks.gradient_messages import Gradients, Proceed, ReadGradients, WriteGradients
 from stretto.hooks.leader_messages import Answer, Briefing, Interrupt, Question, TrainingHistory
 from stretto.hooks.messages import (
@@ -35,8 +36,8 @@ from stretto.hooks.messages import (
 from stretto.hooks.shared.tiles import Precision
 from stretto.joined.launch import Launch
 from stretto.joined.machine import working_folder
-from stretto.joined.machine.command import Command, find_free_port, names_machine
-from stretto.joined.machine.earlier_files import close_undo_log, open_undo_log
+from stretto.joined.machine.command import Command, find_free_port
+from stretto.joined.machine.earlier_files import close_undo_log, forget_notes, open_undo_log
 from stretto.joined.machine.life_cycle import LifeCycle
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.ranks import Ranks
@@ -409,8 +410,7 @@ class RunningScript:
     # Failures
 
     def _mention_shared_files(self) -> None:
-        is_imitated = self._launch.gpus is not None
-        if is_imitated and self._life.is_first_failure and not names_machine(self._launch.command):
+        if forget_notes(self.undo_log, COLLIDED) and self._life.is_first_failure:
             logger.warning(
                 f"the command of machine {self.machine} has failed. If it works alone, the cause may be that with "
                 "--local, all machines write the same files. Give each its own output, as with out-{machine}, or its "
@@ -453,6 +453,8 @@ class RunningScript:
         self._close_undo_log()
 
     def _close_undo_log(self, *, had_nothing_to_train: bool = False) -> None:
+        if self.exit_code != 0:
+            forget_notes(self.undo_log, OWNED)  # Another copy continues its logs.
         of_set_up, of_training = NewFiles(self.undo_log.config.folder).read()
         self.files_of_set_up += of_set_up
         self.files_of_training += of_training
