@@ -138,6 +138,7 @@ def draw_accumulating(seed):
         "samples": rng.randint(6 * batch * accumulate, 9 * batch * accumulate),
         "order": rng.choice(["shuffled", "shuffled", "generator", "stream", "no loader", "no loader"]),
         "workers": 0,
+        "lr_factor": 0.2,  # At the full rate, a last bit of the tiny Llama's weights can change its update by 25%.
         "last_step": rng.choice([-1, -1, 11]),
         "failure": rng.choice(["", "", "restart", "loss"]),
         "failure_at": 4 * accumulate + rng.randint(1, 4),  # (earlier micro-batches cannot be recomputed)
