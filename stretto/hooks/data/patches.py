@@ -111,7 +111,8 @@ class _Patches:
 
     def _loads_same_batches(self, loader: DataLoader[Any]) -> bool:
         """Return whether its workers keep the script's seeds. They change them if they get a slice after all."""
-        is_indexed = loader.batch_sampler is not None and not isinstance(loader.dataset, IterableDataset)
+        has_batches = getattr(loader, "batch_sampler", None) is not None  # (fastai imitates a loader)
+        is_indexed = has_batches and not isinstance(loader.dataset, IterableDataset)
         return is_indexed and self._loaders.seat.streams.keeps_all
 
     def _iterate(self, original: Callable[..., Any], loader: DataLoader[Any]) -> Any:
