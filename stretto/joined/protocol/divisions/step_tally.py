@@ -57,7 +57,9 @@ def compare_orders(sharing: Sharing, active: Sequence[Participant], *, is_synchr
         return sharing
     # Scripts that have made every step together need no regular epochs to be at the same place.
     are_in_lockstep = is_synchronous and not (sharing.returned or first.report.data.has_other_data)
-    is_comparable = are_in_lockstep or leading.is_regular or first.report.data.recipe.counts_steps
+    recipe = first.report.data.recipe
+    compares_inputs = is_synchronous and recipe.micro_batches > 1 and not recipe.framework
+    is_comparable = are_in_lockstep or compares_inputs or leading.is_regular or recipe.counts_steps
     epochs = {}
     differ = False
     had_other_data = sharing.had_other_data or not is_comparable
