@@ -14,7 +14,8 @@ from torch.utils.data import DataLoader, default_collate
 
 from stretto.hooks.data import RankData
 from stretto.hooks.loss.check import LossCheck
-from stretto.hooks.loss.labels import StorageLabels
+from stretto.hooks.loss.labels import MIXED, StorageLabels
+from stretto.hooks.loss.rules import Call, label_result
 from stretto.hooks.messages import Resume
 from stretto.hooks.settings import Options, Settings
 from stretto.hooks.shared.errors import UsageError
@@ -100,9 +101,10 @@ class Machine:
             self.controller.end_sync(Resume(1000, global_step=2, all_reduces=True))
 
 
-def assert_sliced_exactly(script):
+def assert_sliced_exactly(script, *, has_claim=True):
     first, second = (Machine(script, number) for number in (0, 1))
-    assert (first.recipe.loss_obstacle, first.deviation, second.deviation) == ("", None, None)
+    assert first.recipe.loss_obstacle == ""
+    assert (first.deviation is None) == (second.deviation is None) == has_claim
     assert first.recipe.is_mean and any(first.slices)
     for loss, (one, x), (other, y) in zip(script.losses(), first.offers, second.offers, strict=True):
         assert (one.tokens is None) == (other.tokens is None)
@@ -341,6 +343,40 @@ def test_a_mean_that_includes_padding_gets_no_claim():
 def test_samples_that_pass_through_python_get_slices_but_no_claim():
     machine = Machine(Script(lambda m, b: m(torch.tensor(b.x.tolist())).square().mean()), 0)
     assert machine.recipe.is_mean and "Python or NumPy" in machine.deviation.details[0]
+
+
+def longest_first(samples):
+    return default_collate(sorted(samples, key=lambda one: -one["mask"].sum()))
+
+
+def pack(b, x):
+    return nn.utils.rnn.pack_padded_sequence(x, b.mask.sum(1), batch_first=True)
+
+
+PACKED = {
+    "last states": lambda m, b: m(pack(b, b.x))[1][0].square().mean(),
+    "unpacked": lambda m, b: nn.utils.rnn.pad_packed_sequence(m(pack(b, b.x))[0])[0].sum(0).square().mean(),
+    "score of a CRF": lambda m, b: m(pack(b, b.x))[0].data.sum() + m.bias_hh_l0[b.y.tolist()].sum(),
+}
+
+
+@pytest.mark.parametrize("name", PACKED)
+def test_packed_sequences_get_slices_but_no_claim(name):
+    script = Script(PACKED[name], lambda: nn.LSTM(6, 4, bidirectional=True), collate_fn=longest_first)
+    assert_sliced_exactly(script, has_claim=False)
+
+
+def test_the_rule_for_cudnn_combines_only_the_steps_of_one_packed_sequence():
+    x, state = torch.tensor([[1], [2], [3], [1], [4], [0]]), torch.zeros(1, 3, 1)
+    arguments = {"input": x, "hx": state, "cx": None, "batch_sizes": [3, 2, 1]}
+    call = Call("cudnn_rnn", torch.ops.aten._cudnn_rnn.default, arguments, [x, state], torch.Tensor.byte)
+    assert label_result(call, x).flatten().tolist() == [1, MIXED, 3, 1, MIXED, 1]
+    assert label_result(call, state).flatten().tolist() == [1, MIXED, 3]
+
+
+def test_packing_does_not_hide_that_samples_are_combined():
+    script = Script(lambda m, b: m(pack(b, b.x).data).cumsum(0).square().mean(), collate_fn=longest_first)
+    assert "cumsum" in Machine(script, 0).recipe.loss_obstacle
 
 
 def test_a_loop_that_skips_small_batches_is_stopped():

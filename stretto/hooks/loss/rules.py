@@ -101,14 +101,32 @@ def _ctc(call: Call, result: Tensor) -> Tensor:
     return _keep_dim(call, call.inputs[0], 1).view(-1, *[1] * (result.dim() - 1))
 
 
+def _pack(call: Call, result: Tensor) -> Tensor:
+    """Its second result, the number of sequences at each time, only describes the layout."""
+    x, lengths = call.inputs
+    if result.dim() == 1 and result.dtype == torch.int64:
+        return uniform(NONE) if x.dim() > 2 or x.dtype != torch.int64 else _mix(call, result)
+    labels = merge_along(call.read(x), range(2, x.dim()))
+    labels = labels.transpose(0, 1) if call.arguments["batch_first"] else labels
+    labels = merge(labels, call.expand(lengths).view(-1, *[1] * (x.dim() - 2)))
+    times = x.shape[int(call.arguments["batch_first"])]
+    return labels.expand(times, *labels.shape[1:])[torch.arange(times, device="cpu")[:, None] < lengths]
+
+
 def _recurrent(call: Call, result: Tensor) -> Tensor:
     """The states have their batch in the second to last dimension. oneDNN always gets the sequence first."""
     x = call.inputs[0]
-    if x.dim() != 3 or result.dim() < 2:
+    sizes = call.arguments.get("batch_sizes")
+    if x.dim() != (2 if sizes else 3) or result.dim() < 2:
         return _mix(call, result)
-    dim = 0 if call.arguments["batch_first"] and "mkldnn" not in call.name else 1
     states = [one for name, one in call.arguments.items() if name[:2] in ("hx", "cx") and one is not None]
-    rows = merge(_keep_dim(call, x, dim), *(_keep_dim(call, one, one.dim() - 2) for one in states))
+    rows = merge(uniform(NONE, 1), *(_keep_dim(call, one, one.dim() - 2) for one in states))
+    if sizes:  # The input is packed.
+        sequences = torch.cat([torch.arange(size, device="cpu") for size in sizes])
+        rows = _merge_into(rows.expand(sizes[0]), 0, sequences, _keep_dim(call, x, 0).expand(len(x)))
+        return (rows[sequences] if result.dim() == 2 else rows).view(-1, 1)
+    dim = 0 if call.arguments["batch_first"] and "mkldnn" not in call.name else 1
+    rows = merge(rows, _keep_dim(call, x, dim))
     return rows.view(-1, 1, 1) if dim == 0 and result.shape[:2] == x.shape[:2] else rows.view(-1, 1)
 
 
@@ -218,6 +236,7 @@ _RULES: Final[dict[_Rule, str]] = {
         r"|multinomial|thnn_fused_(lstm|gru)_cell"
     ),
     _ctc: r"(cudnn_)?ctc_loss",
+    _pack: r"pack_padded_sequence",
     _recurrent: r"mkldnn_rnn_layer|(cudnn|miopen)_rnn",
     _product: r"(add)?m[mv]|(badd)?bmm",
     _distances: r"cdist_forward|euclidean_dist",

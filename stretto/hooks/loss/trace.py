@@ -132,6 +132,7 @@ class Trace:
         if call.name == "local_scalar_dense" and sources[0].mixed_by:
             self._note_number(result, is_count=sources[0].is_count)
             self._has_read_batch |= not (sources[0].is_from_model or isinstance(result, bool))
+        self._has_read_batch |= call.name == "pack_padded_sequence"  # Unpacking pads to the longest sequence.
         if has_samples and call.operation.namespace.strip("_").startswith("c10d") and "gather" in call.name:
             self._note_gathered(call)
         self.has_batch_norm |= call.uses_batch_statistics
