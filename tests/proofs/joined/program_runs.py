@@ -19,12 +19,10 @@ PATIENCE = 900
 """Seconds."""
 CHECKPOINTS = ("checkpoint-*", "*.pt", "*.pth", "*.pth.tar", "*.ckpt", "step-*", "checkpoints/0*", "lora*.safetensors")
 EVALUATION = "a machine evaluates another number of samples"
-SCHEDULE = "the schedule ends at another rate"
-WARNED_SCHEDULE = f"{SCHEDULE}, with a warning"
 ONE_FINAL_MODEL = "only one machine has the final model"
 DIFFERENT_WEIGHTS = "the machines save different weights"
-NEEDS_OPTIONS = (WARNED_SCHEDULE, ONE_FINAL_MODEL, DIFFERENT_WEIGHTS)
-"""No option excuses another fault, such as a crash, a repeated sample, or a missing warning about the schedule."""
+NEEDS_OPTIONS = (ONE_FINAL_MODEL, DIFFERENT_WEIGHTS)
+"""No option excuses another fault, such as a crash or a repeated sample."""
 WHOLE_STEPS = 8
 """All machines may compute these in full: the first two, and those whose batches a loader has read by then."""
 PREPARED = {}
@@ -107,7 +105,12 @@ class Machine:
         for kind in ("trained", "computed", "evaluated"):
             kept = [json.dumps(batch) + "\n" for batch in self.batches(kind) if batch["process"] in last]
             (self.folder / kind).write_text("".join(kept))
-        return before - len(self.samples())
+        return before - len(self.samples()) + self.count_archived_samples()
+
+    def count_archived_samples(self):
+        """A script that insists on a new output folder makes Stretto move the files of its first start aside."""
+        files = self.folder.glob(".before-restart/*/first-start/trained")
+        return sum(len(self.samples(file.relative_to(self.folder))) for file in files)
 
     def samples_by_step(self):
         steps = defaultdict(Counter)
@@ -211,8 +214,8 @@ def run_joined(program, folder, alone, options=""):
         is_refused = program.refusal and program.refusal in output
         return joined | {"verdict": "refused" if is_refused else f"exit code {code}"}
     faults = "; ".join(find_faults(program, machines, alone, joined))
-    if program.warning and program.warning in output:
-        faults = {EVALUATION: "warned", SCHEDULE: WARNED_SCHEDULE}.get(faults, faults)
+    if faults == EVALUATION and program.warning and program.warning in output:
+        faults = "warned"
     return joined | {"verdict": faults or "right"}
 
 
@@ -261,11 +264,11 @@ def find_faults(program, machines, alone, joined):
     if alone["evaluated"] not in (joined["evaluated"], min(len(one.samples("evaluated")) for one in machines)):
         yield EVALUATION
     if alone["last rate"] is not None and abs(joined["last rate"] - alone["last rate"]) > 0.1:
-        yield SCHEDULE
+        yield "the schedule ends at another rate"
     is_only_one = "only machine" in (machines[0].folder / "train.log").read_text()
     if is_only_one:  # the other may be ended before it saves
         yield ONE_FINAL_MODEL
-    elif not have_one_model(*machines) and not program.saves_average:
+    elif not have_one_model(*machines):
         yield DIFFERENT_WEIGHTS
 
 

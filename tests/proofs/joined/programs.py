@@ -34,7 +34,7 @@ class Program:
     refusal: str = ""
     """Words of the error, if ``stretto join`` refuses the program as it is."""
     warning: str = ""
-    """Words of the warning, if a machine evaluates only its share, or the schedule does not reach its end."""
+    """Words of the warning, if a machine evaluates only its share."""
     options: str = ""
     """For ``stretto join``, if the program does not work as it is."""
     prepare: str = ""
@@ -49,8 +49,6 @@ class Program:
     """Then each step must have the samples that it has alone."""
     own_repeats: int = 0
     """The samples that the program itself may repeat, in each epoch and on each machine."""
-    saves_average: bool = False
-    """Each machine has its own moving average of the weights."""
 
 
 def showing(imports, weights):
@@ -130,6 +128,7 @@ PROGRAMS = {
         inputs.write_classes,
         "labels",
         epochs=10,
+        shares_steps=True,
     ),
     "mnist": Program(
         "PyTorch's MNIST example",
@@ -138,6 +137,7 @@ PROGRAMS = {
         saved("mnist_cnn.pt"),
         inputs.write_mnist,
         "gray",
+        shares_steps=True,
     ),
     "language-model": language_model("PyTorch's language-model example", "", "times without an optimizer step"),
     "language-model-adamw": language_model(
@@ -320,10 +320,10 @@ PROGRAMS = {
         adapter("out/checkpoints/last/pretrained_model/model.safetensors"),
         tally="lerobot",
         environment="own-loops",
-        options="--steps 100",
         prepare="python make_episodes.py",
         epochs=1,
         has_epochs=False,
+        shares_steps=True,
     ),
     "nnunet": Program(
         "nnU-Net",
@@ -346,7 +346,7 @@ PROGRAMS = {
         showing("diffusers", "diffusers.DDPMPipeline.from_pretrained('out').unet.state_dict()"),
         inputs.write_diffusers,
         "diffusers",
-        saves_average=True,
+        shares_steps=True,
     ),
     "open-clip": Program(
         "OpenCLIP",
@@ -359,13 +359,18 @@ PROGRAMS = {
         "color",
     ),
     "lightning": Program(
-        "Lightning, two ranks", "lightning", "python with_lightning.py train", "python with_lightning.py load"
+        "Lightning, two ranks",
+        "lightning",
+        "python with_lightning.py train",
+        "python with_lightning.py load",
+        shares_steps=True,
     ),
     "fsdp2": Program(
         "FSDP2, two ranks",
         "torch",
         "torchrun --local-addr 127.0.0.1 --nproc-per-node 2 with_fsdp2.py train",  # (test hosts have no DNS)
         "torchrun with_fsdp2.py load",
+        shares_steps=True,
     ),
     "zero-2": deepspeed(2),
     "zero-3": deepspeed(3),
@@ -375,15 +380,19 @@ PROGRAMS = {
         "python with_sentence_transformers.py",
         write=inputs.write_language_model,
     ),
-    "mmengine": Program("MMEngine", "mmengine", "python with_mmengine.py"),
-    "monai": Program("MONAI", "monai", "python with_monai.py", tally="labels", options="--steps 96"),
-    "geometric": Program("PyTorch Geometric", "torch-geometric", "python with_geometric.py"),
-    "skorch": Program("skorch", "skorch", "python with_skorch.py"),
+    "mmengine": Program("MMEngine", "mmengine", "python with_mmengine.py", shares_steps=True),
+    "monai": Program("MONAI", "monai", "python with_monai.py", tally="labels", shares_steps=True),
+    "geometric": Program("PyTorch Geometric", "torch-geometric", "python with_geometric.py", shares_steps=True),
+    "skorch": Program("skorch", "skorch", "python with_skorch.py", shares_steps=True),
     "ignite": Program(
-        "Ignite", "pytorch-ignite", "python with_ignite.py", warning="put the loop inside torch.no_grad()"
+        "Ignite",
+        "pytorch-ignite",
+        "python with_ignite.py",
+        warning="put the loop inside torch.no_grad()",
+        shares_steps=True,
     ),
-    "darts": Program("Darts", "darts", "python with_darts.py", tally="targets"),
-    "tabnet": Program("TabNet", "pytorch-tabnet", "python with_tabnet.py"),
+    "darts": Program("Darts", "darts", "python with_darts.py", tally="targets", shares_steps=True),
+    "tabnet": Program("TabNet", "pytorch-tabnet", "python with_tabnet.py", shares_steps=True),
     "opacus": Program("Opacus", "opacus", "python with_opacus.py", refusal="divided twice", has_epochs=False),
     "keras": Program("Keras", "keras", "python with_keras.py", tally="keras"),
     "fastai": Program("fastai", "fastai", "python with_fastai.py"),
@@ -402,6 +411,7 @@ PROGRAMS = {
         ),
         inputs.write_cyclegan,
         "cyclegan",
+        shares_steps=True,
     ),
     "mingpt": Program(
         "minGPT's `chargpt.py`",
@@ -440,7 +450,6 @@ PROGRAMS = {
         write=inputs.write_flair,
         tally="flair",
         environment="flair",
-        warning="before any len()",
-        options="--divide-schedule",
+        shares_steps=True,
     ),
 }
