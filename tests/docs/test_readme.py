@@ -105,9 +105,10 @@ def test_the_speedups_follow_from_the_measurements() -> None:
 
 def test_the_counts_of_public_programs_are_those_of_their_page() -> None:
     page = (README.parent / "docs/details/joined-programs.md").read_text(encoding="utf-8")
-    counts = [page.count(f"| {result}") for result in ("works |", "works. Needs", "runs", "is refused")]
+    counts = [page.count(f"| {result}") for result in ("works |", "runs", "is refused")]
     (line,) = re.findall(r".*public programs.*", README.read_text(encoding="utf-8"))
-    assert list(map(int, re.findall(r"\d+", line))) == [sum(counts), *counts]
+    sharing = len(re.findall(r"\| steps \| \d", page))
+    assert list(map(int, re.findall(r"\d+", line))) == [sum(counts), *counts, sharing]
 
 
 def test_the_translation_has_the_same_code_links_and_numbers() -> None:
