@@ -80,3 +80,11 @@ def test_a_slice_counts_by_its_samples_or_its_tokens(has_framework, tokens, resu
     controller.after_backward()
     own = controller.contribute()
     assert scale * own.weight / (own.tokens + 10 if tokens else own.fraction + 1 / 2) == pytest.approx(result)
+
+
+def test_a_script_that_is_admitted_after_its_first_training_updates_with_its_next_optimizer():
+    controller = after("end_step", "end_step", "begin_sync")
+    controller.end_sync(Resume(16, global_step=2, fast_forward_until=3))
+    assert not controller.orders.may_update(ParameterSet(0, 0))
+    CALLS["end_step"](controller)
+    assert controller.orders.may_update(ParameterSet(1, 0))

@@ -56,6 +56,8 @@ class RunOrders:
 
     def may_update(self, parameters: ParameterSet) -> bool:
         """Return whether the optimizer that is about to step may change these parameters, and its own state."""
+        if self.latest.is_active and not self.is_fast_forwarding:
+            return True  # A new optimizer's first call counts toward the step before, but follows an admission there.
         return not self.fast_forwards(self._counter.global_step + self._counter.is_new_step(parameters))
 
     @property
