@@ -27,6 +27,12 @@ from stretto.hooks.step.values import EpochProgress
 BATCH = 7
 
 
+@pytest.fixture(autouse=True)
+def nothing_compiled(monkeypatch):
+    """A process that has compiled anything, as in another test, keeps one more batch whole."""
+    monkeypatch.setattr("torch._dynamo.eval_frame.cached_backends", {})
+
+
 def make_sample():
     length = int(torch.randint(1, 6, ()))
     ids = torch.randint(1, 6, (5,))
@@ -308,8 +314,7 @@ def test_slices_keep_the_loss_inside_a_model_of_transformers(name):
 
 
 @pytest.mark.slow
-def test_a_compiled_loss_is_tested_eagerly_and_compiled_afterward(monkeypatch):
-    monkeypatch.setattr("torch._dynamo.eval_frame.cached_backends", {})
+def test_a_compiled_loss_is_tested_eagerly_and_compiled_afterward():
     compiled = torch.compile(lambda m, x: m(x).square().mean(), backend="aot_eager", fullgraph=True)
     names = []
 

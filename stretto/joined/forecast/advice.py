@@ -10,7 +10,6 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from stretto.hooks.settings import ALLREDUCE_BY_BITS
-from stretto.hooks.shared.recipes import EPOCHS
 from stretto.joined.forecast.estimates import AssumedLink, RunEstimate, estimate
 from stretto.joined.forecast.profile import ScriptProfile
 
@@ -76,7 +75,8 @@ def recommend(profile: ScriptProfile, rows: Sequence[RunEstimate], link: Assumed
 def _explain_restart(profile: ScriptProfile, row: RunEstimate) -> str:
     """Return why the default would start the scripts again with divided epochs; empty if it would not."""
     begins_with_epochs = profile.timed_division.has_shards and profile.whole is None
-    if profile.options.divide != "auto" or row.division != EPOCHS or begins_with_epochs:
+    has_shards = not (row.is_refused or row.divides_nothing) and profile.division_named(row.division).has_shards
+    if profile.options.divide != "auto" or not has_shards or begins_with_epochs:
         return ""
     if profile.division_on(row.machines).has_shards:
         return f"{row.machines} machines cannot share these steps, so --divide epochs saves a restart."
