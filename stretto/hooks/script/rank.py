@@ -506,6 +506,7 @@ class Rank:
             data=self._data.describe(),
             has_loaded_state=self._has_loaded_state,
             lacks_past=self.own_state.lacks_past,
+            is_unannounced=self.saves is not None and self.saves.is_syncing,
             takes_past_after=self.history.known_step if self.own_state.awaits_past else None,
             is_elastic_restart=os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0",
         )

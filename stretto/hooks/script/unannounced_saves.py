@@ -37,6 +37,7 @@ class UnannouncedSaves:
         self._leader = leader
         self._tensors = tensors
         self._sync = sync
+        self.is_syncing = False
         self._pid = os.getpid()
         self._read_at = -_ROUTINE_STEPS
         self._after_step: tuple[int, Tensor] | None = None
@@ -70,7 +71,11 @@ class UnannouncedSaves:
         if not (controller.syncs.is_due_before_save and controller.counter.is_step_complete):
             return
         if self._has_weights(count, sample) and self._are_all_machines_here():
-            self._sync()
+            self.is_syncing = True
+            try:
+                self._sync()
+            finally:
+                self.is_syncing = False
 
     def _are_all_machines_here(self) -> bool:
         here = self._leader.gather(f"save after step {self._controller.counter.global_step}", "here")

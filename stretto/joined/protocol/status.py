@@ -76,6 +76,7 @@ class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
     frozen: bytes = b""
     has_loaded_state: bool = False
     lacks_past: bool = False
+    is_unannounced: bool = False
     takes_past_after: int | None = None
     former_machines: int = 0
     work: Work | None = None

@@ -319,8 +319,9 @@ def _find_ready(state: RunState, statuses: Sequence[Status], plan: Plan, active:
     global_step = plan.state.global_step
     if not active and _is_finished(statuses, state, global_step):
         return []
-    if active and has_newcomer(statuses):
-        # A round that lets a new machine process in ends before any optimizer state could be copied.
+    if active and (has_newcomer(statuses) or any(one.report.is_unannounced for one in plan.participants)):
+        # A round that lets a new machine process in ends before any optimizer state could be copied. And at an
+        # unannounced save, the scripts have moved on since their step, and may have dropped their optimizers.
         return [one for one in plan.participants if one.machine in active]
     max_lag = _NEAR * max(MIN_INTERVAL, plan.steps)
     earliest = max(global_step - max_lag, _find_first_step(state, global_step))
