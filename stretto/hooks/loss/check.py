@@ -183,6 +183,8 @@ class LossCheck:
         return min(trace.samples, batch.samples) > 1 and self._watcher.is_watching
 
     def _await_formula(self) -> None:
+        if self._controller.training.is_run_by_trainer and self._controller.orders.is_fast_forwarding:
+            return  # Lightning computes the last batch of an epoch, which was loaded unseen and does not count.
         if self._findings.is_complete and not (self._awaits_formula or self._has_missed_formula):
             self._awaits_formula = True
             self._steps_left = _PATIENCE
