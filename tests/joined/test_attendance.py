@@ -1,12 +1,18 @@
-"""No script is awaited for good, and a starting one gets files that fit."""
+"""No script is awaited for good. A starting one gets files that fit, and is admitted only at a safe place."""
 
 import pytest
+from msgspec.structs import replace
 
+from stretto.hooks.data_messages import DataState
 from stretto.hooks.settings import Options
+from stretto.hooks.shared.assignments import Assignment
+from stretto.hooks.shared.recipes import SLICES, Recipe
 from stretto.joined.protocol import attendance
-from stretto.joined.protocol.replicas import ReplicaProgress
+from stretto.joined.protocol.divisions import division_of
+from stretto.joined.protocol.replicas import ReplicaProgress, ReplicaState
 from stretto.joined.protocol.run_state import RunConfig, RunState
-from stretto.joined.protocol.status import Report, Status
+from stretto.joined.protocol.sharing import Sharing
+from stretto.joined.protocol.status import Report, Status, find_participants
 
 TRAINED = RunState(round=9, leader=0, replicas=dict.fromkeys(range(3), ReplicaProgress(round=9)))
 
@@ -35,3 +41,18 @@ def test_the_end_waits_longest_for_the_script_with_the_result(states, hours):
 def test_a_replacement_gets_the_files_of_a_machine_with_its_share(shares, source):
     config = RunConfig(options=Options(), machines=3, shares=shares)
     assert attendance.find_source(2, silent("stepping stepping starting"), TRAINED, config).machine == source
+
+
+@pytest.mark.parametrize(("is_unannounced", "admitted"), [(False, {1}), (True, set())])
+def test_no_script_is_admitted_at_an_unannounced_save(is_unannounced, admitted):
+    replicas = {
+        0: ReplicaProgress(state=ReplicaState.ACTIVE, round=9),
+        1: ReplicaProgress(state=ReplicaState.FAST_FORWARDING, round=9),
+    }
+    sharing = Sharing(assignments=(Assignment(0, (1.0, 0.0)),), machines=2)
+    state = replace(TRAINED, global_step=20, replicas=replicas, sharing=sharing)
+    data = DataState(division=SLICES, recipe=Recipe(slices=8))
+    reports = Report(steps=3, data=data, is_unannounced=is_unannounced), Report(steps=3, data=data)
+    statuses = [Status(label=m, machine=m, state="waiting", global_step=23 - m, report=reports[m]) for m in (0, 1)]
+    division = division_of(RunConfig(options=Options(), machines=2, division=SLICES))
+    assert division.plan(state, statuses, find_participants(statuses, state), {}).admitted == admitted
