@@ -336,6 +336,44 @@ def test_a_slice_counts_by_the_samples_that_its_collator_returns_even_if_there_a
     assert_sliced_exactly(Script(classify, unreadable=unreadable, collate_fn=drop_unreadable, num_workers=workers))
 
 
+def mix_up(samples):
+    batch = default_collate(samples)
+    return batch | {"x": batch["x"].lerp(batch["x"].roll(1, 0), 0.3) if random.random() < 0.5 else batch["x"]}
+
+
+def center(samples):
+    batch = default_collate(samples)
+    return batch | {"x": torch.from_numpy(batch["x"].numpy() - batch["x"].numpy().mean(0))}
+
+
+def hide_and_sort(samples):
+    batch = default_collate(sorted(samples, key=lambda one: int(one["y"])))
+    return batch | {"hidden": default_collate(samples)["ids"] * (torch.rand(len(samples), 5) < 0.8)}
+
+
+@pytest.mark.parametrize("collate", [mix_up, center])
+def test_a_collator_that_combines_samples_gets_slices_but_no_claim(collate):
+    machine = Machine(Script(classify, collate_fn=collate), 0)
+    assert machine.slices[-2] and "collate_fn combines" in machine.deviation.details[0]
+
+
+def test_a_collator_that_masks_and_sorts_keeps_the_claim():
+    assert_sliced_exactly(Script(classify, collate_fn=hide_and_sort))
+
+
+def test_a_hard_coded_batch_size_that_fits_the_slice_too_gets_whole_batches_and_no_claim():
+    machine = Machine(Script(lambda m, b: m(b.x).view(6, -1).logsumexp(1).mean(), batch=6), 0)
+    assert machine.slices[2:4] == [0.5, None] and "hard-coded" in machine.deviation.details[0]
+
+
+def test_a_view_that_has_the_size_of_the_whole_batch_by_chance_keeps_the_claim():
+    def loss(m, b):
+        outputs = m(b.x)
+        return outputs.view(len(b.x), -1).square().mean() + outputs.view(2 * len(b.x), -1).logsumexp(1).mean()
+
+    assert_sliced_exactly(Script(loss, batch=6))
+
+
 def pad(samples):
     return {"x": nn.utils.rnn.pad_sequence([one["x"][one["mask"]] for one in samples])}
 

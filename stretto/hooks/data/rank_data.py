@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from typing import Any
 
 import torch
 from torch import nn
@@ -19,6 +20,7 @@ from ..step.controller import StepController
 from . import patches
 from .bookmark import Bookmark
 from .checks.choices import ChoiceChecks
+from .checks.collators import SlicedCollators
 from .checks.comparisons import Comparisons
 from .checks.notes import Notes
 from .checks.resumes import ResumeChecks
@@ -29,7 +31,7 @@ from .random_streams import RandomStreams, is_pool_worker, seed_process
 from .shards import Seat
 from .shuffle_state import ShuffleState
 from .slices import Slices
-from .sources import Sources
+from .sources import Source, Sources
 from .turns import Turns
 from .watch import Watch
 
@@ -90,6 +92,7 @@ class RankData:
         self._choices = ChoiceChecks(self._seat, self._sources, self._progress, say, is_trusted=is_trusted)
         self._resumes = ResumeChecks(self._seat, self._progress, self._bookmark, say, is_trusted=is_trusted)
         self.comparisons = Comparisons(self._seat, self._progress, say, is_trusted=is_trusted)
+        self.collators = SlicedCollators(self._seat.streams)
 
     @classmethod
     def from_settings(cls, settings: Settings, say: Callable[[str], None]) -> RankData:
@@ -121,7 +124,7 @@ class RankData:
             self._progress,
             self.slices,
             self.loading,
-            self.comparisons.on_divide,
+            self._on_divide,
             self._on_start,
             self._on_finish,
         )
@@ -305,6 +308,10 @@ class RankData:
     def is_repeating(self) -> bool:
         """Whether a restarted script is in a part of its shard that the run has trained."""
         return self._bookmark.is_repeating
+
+    def _on_divide(self, source: Source, loader: DataLoader[Any]) -> None:
+        self.comparisons.on_divide(source, loader)
+        self.collators.on_divide(source, loader)
 
     def _on_start(self, current: Pass) -> None:
         self._choices.on_start(current)

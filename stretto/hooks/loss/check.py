@@ -39,6 +39,7 @@ class LossCheck:
 
     def __init__(self, data: RankData, say: Callable[[str], None], *, is_forced: bool) -> None:
         self._slices = data.slices
+        self._collators = data.collators
         self._controller = data.controller
         self._is_forced = is_forced
         self._batches = Batches()
@@ -88,10 +89,12 @@ class LossCheck:
         batch = self._batches.add(current.source, content, indices, self._slices.latest)
         if get_ident() == self._thread and not self._controller.training.is_run_by_trainer:
             self._skips.on_batch(current, batch, self._controller.training.recipe.micro_batches)
+        if batch.sliced and not batch.is_padded:
+            self._test_collator(current)
         if batch.sliced == 0:
             self._weighing.on_dummy_batch(is_in_background=get_ident() != self._thread)
-        if batch.sliced and self._findings.divisors and not self._skips.has_trained:
-            self._steps_left = max(1, self._steps_left)  # The first slice shows whether they are constants.
+        if batch.sliced and self._findings.may_use_batch_size and not self._skips.has_trained:
+            self._steps_left = max(1, self._steps_left)  # The first slice shows whether that is a constant.
         if self._steps_left and batch.samples > 1 and self._may_get_slices:
             self._watcher.trace = self._watcher.trace or Trace(self._findings.new_data)
         if get_ident() == self._thread:
@@ -100,6 +103,12 @@ class LossCheck:
         if (trace := self._watcher.trace) is not None:
             with without_modes():
                 trace.add_batch(label_batch(content, batch), batch.samples, indices)
+
+    def _test_collator(self, current: Pass) -> None:
+        """The trace begins behind it. Mixup within slices is still closer to the script than divided epochs are."""
+        with without_modes():
+            if self._controller.training.deviation is None and (doubt := self._collators.test_once(current.source)):
+                self._weighing.doubt(doubt)
 
     @property
     def _may_get_slices(self) -> bool:
@@ -168,6 +177,7 @@ class LossCheck:
         if not self._can_test(trace, batch):
             return
         self._findings.compare_divisors(trace.divisors)
+        self._findings.compare_views(trace.views)
         self._findings.new_data = trace.new_data
         self._findings.has_batch_norm |= trace.has_batch_norm
         if (reference := self._findings.add(loss, turn, batch.samples)) is None:

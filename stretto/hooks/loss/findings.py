@@ -5,7 +5,7 @@ from __future__ import annotations
 from torch import Tensor
 
 from .terms import CombinationError, Formula, ObstacleError, Term, find_formula, is_compiled, read_terms
-from .trace import MARK
+from .trace import MARK, View
 from .weights import Reference
 
 
@@ -27,6 +27,7 @@ class Findings:
         self.has_batch_norm = False
         self.has_python_data = False
         self.divisors: set[tuple[float, int]] = set()
+        self._views: set[View] = set()
         self.new_data: set[object] | None = None
 
     @property
@@ -36,6 +37,11 @@ class Findings:
     @property
     def has_sums(self) -> bool:
         return any(one.has_sums for known in self._losses.values() for one in known.values())
+
+    @property
+    def may_use_batch_size(self) -> bool:
+        """Whether the script uses a number that only a slice can show to be a constant, or its ``len()``."""
+        return bool(self.divisors) or any(view.length == view.rows for view in self._views)
 
     def add(self, loss: Tensor, turn: int, samples: int) -> Reference | None:
         """Test a loss that a trace has marked. Return its reference, if it has a new formula.
@@ -69,6 +75,16 @@ class Findings:
             self.divisors |= divisors
         elif any(value not in known and value / rows in multiples for value, rows in divisors):
             raise ObstacleError("it divides each sample by the size of the batch")
+
+    def compare_views(self, views: set[View]) -> None:
+        """Raise :class:`ObstacleError` if one has kept the length of the whole batch, as ``x.view(BATCH, -1)`` does."""
+        if not self.is_complete:
+            self._views |= views
+            return
+        multiples = {(shape, length / rows) for shape, length, rows in self._views}
+        for shape, length, rows in views:
+            if (shape, length, length) in self._views and (shape, length / rows) not in multiples:
+                raise ObstacleError("it reshapes its batch by a hard-coded batch size")
 
     def match(self, loss: Tensor, turn: int) -> tuple[Reference, list[Term]] | None:
         """Return the terms of a loss with their reference, if its formula was tested."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 import torch
@@ -44,6 +44,14 @@ class Mark:
     is_from_python: bool = False
 
 
+class View(NamedTuple):
+    """A batch of so many ``rows`` with this ``shape`` each has got a new shape, which begins with ``length``."""
+
+    shape: tuple[int, ...]
+    length: int
+    rows: int
+
+
 @dataclass
 class _Record:
     """What is known of a storage. ``is_data``: it follows from a batch or from random numbers, even without labels."""
@@ -69,6 +77,7 @@ class Trace:
         samples: the number of distinct labels in the latest batch.
         has_batch_norm: whether a batch norm has computed statistics of samples.
         divisors: the multiples of the batch size that single samples were divided by, each with that size.
+        views: those that were taken of tensors with a row for each sample.
         failure: the operation at which it has lost track, if any.
     """
 
@@ -84,6 +93,7 @@ class Trace:
         self.samples = 0
         self.has_batch_norm = False
         self.divisors: set[tuple[float, int]] = set()
+        self.views: set[View] = set()
         self._has_read_batch = False  # Whether the script has a statistic of this batch in Python.
         self.failure = ""
 
@@ -145,8 +155,14 @@ class Trace:
                 self._follow_constant(call, x, sources)
             elif _is_view(call):
                 self._unmarked.append((x, Mark(sources[0].mixed_by)))
+                self._note_view(call, x)
             else:
                 self._follow_samples(call, x, sources)
+
+    def _note_view(self, call: Call, x: Tensor) -> None:
+        shape = tuple(call.inputs[0].shape)
+        if call.name in ("view", "unsafe_view") and shape[:1] == (self._rows,) and x.dim():
+            self.views.add(View(shape[1:], len(x), self._rows))
 
     def _note_number(self, number: float, *, is_count: bool) -> None:
         """Remember a statistic that the script has in Python, unless a constant could equal it by chance."""

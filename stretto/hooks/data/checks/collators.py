@@ -1,58 +1,118 @@
-"""Tests whether a ``collate_fn`` makes the same batch of the same samples, whatever it has collated before."""
+"""Tests whether what a ``collate_fn`` makes of a sample depends on earlier batches, or on the rest of its batch."""
 
 from __future__ import annotations
 
 import copy
+import weakref
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import torch
 from torch.utils.data import DataLoader, default_collate, default_convert
 
 from ..random_streams import CommonState, RandomStreams
-from .probes import list_fields, seed_globally
+from ..sources import Source
+from .probes import has_position, list_fields, seed_globally
 
 _CALLS: Final = 8
 _SAMPLES: Final = 4
 _TIMEOUT_SECONDS: Final = 120
+_Test: TypeAlias = Callable[[Callable[[Any], Any], Any], bool]
+
+
+class SlicedCollators:
+    """The divided loaders whose collators have yet to be tested for slices."""
+
+    def __init__(self, streams: RandomStreams) -> None:
+        self._streams = streams
+        self._loaders: dict[Source, weakref.ref[DataLoader[Any]]] = {}
+        self._tested: set[Source] = set()
+
+    def on_divide(self, source: Source, loader: DataLoader[Any]) -> None:
+        self._loaders[source] = weakref.ref(loader)
+
+    def test_once(self, source: Source) -> str:
+        """Return why a slice may have other rows than it has in its whole batch; nothing after the first call."""
+        loader = self._loaders[source]() if source in self._loaders else None
+        if loader is None or source in self._tested:
+            return ""
+        self._tested.add(source)
+        return _find_mixing(loader, self._streams)
 
 
 def find_dependence(loader: DataLoader[Any], streams: RandomStreams) -> str:
-    """Return why the collator must get all batches; nothing if it need not.
-
-    A worker makes the test, so the script's own collator keeps its state.
-    """
+    """Return why the collator must get all batches; nothing if it need not."""
     if loader.collate_fn in (default_collate, default_convert):
         return ""
     size = len(loader.dataset)  # type: ignore[arg-type]
-    indices = list(range(min(size, loader.batch_size or _SAMPLES)))
-    is_batched = loader.batch_sampler is not None
-    sampling: dict[str, Any] = {"batch_sampler": [indices]} if is_batched else {"sampler": [0], "batch_size": None}
     try:
-        with CommonState(streams, 0):
-            (repeats,) = DataLoader(
-                loader.dataset,
-                collate_fn=partial(_repeats, loader.collate_fn),
-                num_workers=1,
-                worker_init_fn=loader.worker_init_fn if loader.num_workers else None,
-                multiprocessing_context=loader.multiprocessing_context if loader.num_workers else "fork",
-                timeout=_TIMEOUT_SECONDS,
-                **sampling,
-            )
+        repeats = _run_in_worker(_repeats, loader, list(range(min(size, loader.batch_size or _SAMPLES))), streams)
     except Exception as e:  # (it may need the GPU, or other samples)
         return f"a test of the collate_fn in a worker raises {type(e).__name__}"
     return "" if repeats else "the collate_fn makes different batches of the same samples, as with its own generator"
 
 
-def _repeats(collate: Callable[[Any], Any], samples: Any) -> bool:
-    def read() -> list[Any]:
-        seed_globally(0)
-        return [copy.deepcopy(value) for _, value in list_fields(collate(copy.deepcopy(samples)), "batch")]
+def _find_mixing(loader: DataLoader[Any], streams: RandomStreams) -> str:
+    if loader.collate_fn in (default_collate, default_convert) or loader.batch_sampler is None:
+        return ""
+    if has_position(loader.dataset):
+        return "its collate_fn cannot be tested without using up samples"
+    count = 3 * max(1, min(_SAMPLES, (loader.batch_size or _SAMPLES) // 2))
+    try:
+        indices = [len(loader.dataset) * at // count for at in range(count)]  # type: ignore[arg-type]
+        keeps_rows = _run_in_worker(_keeps_rows, loader, indices, streams)
+    except Exception as e:
+        return f"a test of its collate_fn in a worker raises {type(e).__name__}"
+    return "" if keeps_rows else "its collate_fn combines the samples of a batch, or has a generator of its own"
 
-    first = read()
-    later = (read() for _ in range(_CALLS - 1))
+
+def _run_in_worker(test: _Test, loader: DataLoader[Any], indices: list[int], streams: RandomStreams) -> bool:
+    """A worker makes each test, so the script's own collator keeps its state."""
+    is_batched = loader.batch_sampler is not None
+    sampling: dict[str, Any] = {"batch_sampler": [indices]} if is_batched else {"sampler": [0], "batch_size": None}
+    with CommonState(streams, 0):
+        (result,) = DataLoader(
+            loader.dataset,
+            collate_fn=partial(test, loader.collate_fn),
+            num_workers=1,
+            worker_init_fn=loader.worker_init_fn if loader.num_workers else None,
+            multiprocessing_context=loader.multiprocessing_context if loader.num_workers else "fork",
+            timeout=_TIMEOUT_SECONDS,
+            **sampling,
+        )
+    return bool(result)
+
+
+def _collate(collate: Callable[[Any], Any], samples: Any, seed: int) -> list[Any]:
+    seed_globally(seed)
+    return [copy.deepcopy(value) for _, value in list_fields(collate(copy.deepcopy(samples)), "batch")]
+
+
+def _repeats(collate: Callable[[Any], Any], samples: Any) -> bool:
+    first = _collate(collate, samples, 0)
+    later = (_collate(collate, samples, 0) for _ in range(_CALLS - 1))
     return all(len(first) == len(other) and all(map(_is_equal, first, other)) for other in later)
+
+
+def _keeps_rows(collate: Callable[[Any], Any], samples: Any) -> bool:
+    """Return whether the first third of the samples has the same rows beside the second third as beside the last."""
+    kept = len(samples) // 3
+    batches = samples[: 2 * kept], samples[:kept] + samples[2 * kept :]
+    for seed in range(_CALLS):  # (mixup may leave some batches alone)
+        one, other = (_collate(collate, batch, seed) for batch in batches)
+        if not all(_have_common_rows(x, y, kept) for x, y in zip(one, other, strict=False)):
+            return False
+    return True
+
+
+def _have_common_rows(one: Any, other: Any, kept: int) -> bool:
+    """A collator may sort its samples. What it pads to different shapes is not compared."""
+    if isinstance(one, str) or isinstance(other, str) or one.shape != other.shape:
+        return True
+    dims = [dim for dim, size in enumerate(one.shape[:2]) if size == 2 * kept]
+    pairs = ((one.swapaxes(0, dim), other.swapaxes(0, dim)) for dim in dims)
+    return not dims or any(sum(any(_is_equal(x, y) for y in ys) for x in xs) >= kept for xs, ys in pairs)
 
 
 def _is_equal(one: Any, other: Any) -> bool:
