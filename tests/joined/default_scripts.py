@@ -70,6 +70,41 @@ def ends_inside_epoch(saves=True):
     sys.kept_model = model  # (as a global variable would be)
 
 
+def decides_by(what, has_batch_norm=False):
+    model, optimizer, loader = set_up(*[nn.BatchNorm1d(8)] * has_batch_norm)
+    seen = 0
+    for step, x in enumerate(loader):
+        seen += len(x)
+        progress = seen / (40 * BATCH) if what == "samples" else step / 40
+        optimizer.param_groups[0]["lr"] = 0.05 * (1 - progress)
+        outputs = model(x)
+        error, size = (outputs - x[:, :1]).square().mean(), outputs.abs().mean()
+        optimizer.zero_grad()
+        (error + size * (error.item() / size.item() if what == "losses" else 0.1 + progress)).backward()
+        optimizer.step()
+    torch.save({"weights": model.state_dict()}, f"{MACHINE}.pt")
+
+
+def stops_by_itself(first, accumulate):
+    """One machine stops sooner, as by its training loss."""
+    model, optimizer, loader = set_up()
+    for number, x in enumerate(loader, 1):
+        nn.functional.mse_loss(model(x), x[:, :1]).backward()
+        if not number % accumulate:
+            optimizer.step()
+            optimizer.zero_grad()
+            if number == 10 * accumulate and str(first) == MACHINE:
+                break
+
+
+def workers_by_machine():
+    """As with ``num_workers=os.cpu_count()`` on unlike hosts."""
+    model, optimizer, loader = set_up()
+    for x in DataLoader(loader.dataset, BATCH, True, num_workers=2 * (MACHINE == "1")):
+        update(optimizer, model(x), x[:, :1])
+    torch.save({"weights": model.state_dict()}, f"{MACHINE}.pt")
+
+
 def own_gradients():
     model, optimizer, loader = set_up()
     for x in loader:
@@ -98,7 +133,7 @@ def rollouts():
             update(optimizer, model(x), x[:, :1])
 
 
-if "FORKED" in os.environ:  # (a fork runs no sitecustomize, and has the handlers of its parent)
+if "FORKED" in os.environ and MACHINE != "alone":  # (a fork runs no sitecustomize, and has the handlers of its parent)
     from stretto.hooks.install import install
 
     signal.signal(signal.SIGTERM, signal.SIG_DFL)

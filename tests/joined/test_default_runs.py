@@ -1,21 +1,25 @@
 """Without options, a plain loop shares its steps and ends anywhere. One that cannot share them still runs."""
 
+import sys
 from functools import partial
 from pathlib import Path
 
 import pytest
 import torch
+from support import forked
 from test_joined_runs import join as join
 
 from stretto.joined.protocol.run_state import Cadence
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 ANOTHER_MODEL = "the steps were not shared, so the model differs"
+CLAIM = "the model is that of one machine"
+SCRIPTS = str(Path(__file__).with_name("default_scripts.py"))
 
 
 @pytest.fixture
 def run(join):
-    return partial(join, file=str(Path(__file__).with_name("default_scripts.py")))
+    return partial(join, file=SCRIPTS)
 
 
 @pytest.mark.parametrize("writes_settings", [False, True])
@@ -54,6 +58,23 @@ def test_a_loop_that_only_exits_inside_an_epoch_ends_with_one_model(run):
     assert "all machines have the final model" in run("ends_inside_epoch", "--divide=steps", saves=False).said
 
 
+@pytest.mark.parametrize(
+    ("what", "has_batch_norm", "choice"),
+    [("samples", False, "learning rates"), ("samples", True, "learning rates"), ("losses", False, "factors")],
+)
+def test_a_loop_that_decides_by_its_slices_is_told_so_and_gets_no_claim(run, what, has_batch_norm, choice):
+    said = run("decides_by", what=what, has_batch_norm=has_batch_norm).said
+    assert f"will not be that of one machine: the scripts chose different {choice}" in said and CLAIM not in said
+
+
+@pytest.mark.parametrize(("loop", "arguments"), [("decides_by", {"what": "steps"}), ("workers_by_machine", {})])
+def test_slices_keep_the_weights_of_the_script_alone(run, loop, arguments):
+    ended = run(loop, **arguments)
+    words = [sys.executable, SCRIPTS, loop, "alone", *(f"{name}={value!r}" for name, value in arguments.items())]
+    assert forked.ForkedPopen(words).wait() == 0 and "by slicing" in ended.said and CLAIM in ended.said
+    torch.testing.assert_close(ended.saved(0), ended.saved("alone"))
+
+
 def test_a_loop_that_sets_its_own_gradients_divides_its_epochs(run):
     ended = run("own_gradients")
     assert ended.code == 0 and "after 20 steps on each" in ended.said and ANOTHER_MODEL in ended.said
@@ -67,3 +88,11 @@ def test_a_loop_with_nothing_to_share_or_divide_does_not_start_again(run):
 def test_scripts_that_generate_different_data_divide_their_epochs(run):
     ended = run("rollouts")
     assert ended.code == 0 and "data of its own" in ended.said and ANOTHER_MODEL in ended.said
+
+
+@pytest.mark.parametrize("accumulate", [1, 2])
+@pytest.mark.parametrize("first", [0, 1], ids=["the leader", "another machine"])
+def test_scripts_that_stop_in_different_steps_get_no_claim(run, first, accumulate):
+    said = run("stops_by_itself", first=first, accumulate=accumulate).said
+    assert "ended in different steps" in said and CLAIM not in said and "Train longer" not in said
+    assert first or "have shared 10 steps, and have missed no sample" in said

@@ -42,6 +42,7 @@ class Weighing:
     def weigh(self, findings: Findings, loss: Tensor, turn: int, batch: Batch, hooks: ExitStack) -> str | None:
         """Prepare a backward pass. Return why its weight is not exact, if so; None if its formula is new."""
         can_count = self._can_count(findings)
+        self._controller.work.note_factors(())
         if (found := findings.match(loss, turn)) is None:
             self._count(self._estimate(turn, batch) if can_count else None, batch)
             doubt = _judge_hidden(findings, loss, turn, batch)
@@ -49,6 +50,7 @@ class Weighing:
             reference, terms = found
             weights = reference.compare(terms, batch.samples, is_padded=batch.is_padded)
             doubt = self._use_count(weights, loss, turn, batch) if can_count else self._use_indices(weights, batch)
+            self._controller.work.note_factors(weights.factors)
             self._draws_ahead |= weights.has_other_size
             _scale_sums(terms, weights, batch, hooks)
         if batch.sliced not in (None, 1):

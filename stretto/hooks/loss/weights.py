@@ -24,6 +24,7 @@ class Weights:
         count: what all terms are divided by, up to a constant; None if there is no such number.
         follows_samples: whether all that they are divided by is in proportion to the samples.
         has_other_size: whether its size is not that of the given samples.
+        factors: all by which the terms are multiplied; None for each that may follow the size of the slice.
         doubt: why no weight gives the loss of the whole batch, if so.
     """
 
@@ -31,6 +32,7 @@ class Weights:
     count: float | None
     follows_samples: bool
     has_other_size: bool
+    factors: tuple[float | None, ...]
     doubt: str
 
 
@@ -64,7 +66,8 @@ class Reference:
             "its loss has one term both as a sum and as a mean": _has_conflict(terms, powers),
         }
         doubt = next((text for text, holds in doubts.items() if holds), "")
-        return Weights(powers, count, follows_samples, has_other_size, doubt)
+        factors = tuple(value for known, term in pairs for value in known.list_free_factors(term))
+        return Weights(powers, count, follows_samples, has_other_size, factors, doubt)
 
 
 def _find_common_count(found: list[list[_Divisor]]) -> float | None:
@@ -104,6 +107,10 @@ class _TermReference:
     def has_other_size(self, term: Term, samples: int) -> bool:
         """Return whether all elements count, and a sample has more or fewer of them than in the tested batch."""
         return not self.is_masked and term.size * self._samples != self._size * samples
+
+    def list_free_factors(self, term: Term) -> list[float | None]:
+        pairs = zip(term.factors, self._factors, strict=True)
+        return [value if factor.power == 0 else None for value, factor in pairs]
 
     def find_divisors(self, term: Term, samples: int) -> list[_Divisor]:
         found = [(value, tested, 1) for value, tested in zip(term.counts, self._counts, strict=True)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from ctypes import CDLL
 from statistics import median_high
-from typing import Final
+from typing import Any, Final
 from zlib import crc32
 
 import torch
@@ -174,6 +174,7 @@ class GradientExchange:
                 loss=loss * contribution.weight if contribution.weight else 0.0,
                 deviation=self._controller.training.deviation,
                 inputs=inputs,
+                **self._describe_slice(),
                 seconds=self._end_lap(),
                 origin=self._find_origin(tiled),
                 content=tiled.digest_gradients() if connection.ranks > 1 else 0,
@@ -185,6 +186,17 @@ class GradientExchange:
         if not answer.recompute:
             self._reduced = (self._reduced or set()) | {id(p) for p in tiled.parameters if p.grad is not None}
         return answer
+
+    def _describe_slice(self) -> dict[str, Any]:
+        if not self._controller.division.cuts_batches:
+            return {}
+        work = self._controller.work
+        groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
+        return {
+            "is_whole": (self._data.slices.latest if work.plan is None else work.sliced) is None,
+            "rates": tuple(float(group.get("lr") or 0) for group in groups),
+            "factors": work.factors,
+        }
 
     def _count_turns(self, contribution: Contribution) -> int:
         """Return the usual number. A single step may have many backward passes, as for a Fisher matrix."""

@@ -59,6 +59,8 @@ class Cause(Message, Enum):
     UNCOUNTED_TOKENS = auto()
     INEXACT_SLICES = auto()
     SLICED_BATCH_NORM = auto()
+    UNEQUAL_CHOICES = auto()
+    UNEQUAL_ENDS = auto()
     EARLIER_LOCAL_STEPS = auto()
     LACKS_STATE = auto()
 

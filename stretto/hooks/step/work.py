@@ -19,6 +19,7 @@ class StepWork:
         plan: None unless an adapter has begun the step.
         sliced: the fraction of its micro-batch in progress that the loader has cut out.
         tokens: None if the work counts by its samples.
+        factors: those of its latest loss, as :class:`~stretto.hooks.gradient_messages.Gradients` has them.
     """
 
     def __init__(
@@ -36,6 +37,7 @@ class StepWork:
         self._loss_scale = 1.0
         self._weight = 1.0
         self.tokens: TokenCount | None = None
+        self.factors: tuple[float | None, ...] = ()
 
     # For the adapters and the hooks
 
@@ -68,6 +70,9 @@ class StepWork:
         self.tokens = None if count is None else TokenCount(count, count)
         if self.plan is not None and not self._all_reduce.count_turns(self._counter.current_step):
             self.begin_micro_batch(self.sliced)
+
+    def note_factors(self, factors: tuple[float | None, ...]) -> None:
+        self.factors = factors
 
     def begin_micro_batch(self, sliced: float | None = None) -> None:
         """Choose the loss scale for a micro-batch. ``sliced``: the fraction of it that the loader has cut out."""

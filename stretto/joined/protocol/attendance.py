@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined.protocol import events
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.ledger import origin_of
@@ -150,6 +151,17 @@ def find_final(statuses: Sequence[Status], state: RunState) -> Status | None:
 
     finished = [status for status in statuses if status.state == "finished" and state.of(status.machine).round > 0]
     return max((status for status in finished if not has_ended_early(status, state)), key=precedence, default=None)
+
+
+def compare_ends(statuses: Sequence[Status], state: RunState) -> RunState:
+    """Return the state at the end of the run. Loops that have stopped in different steps did not decide as one does."""
+    has_claim = state.sharing.has_own_loop and state.all_reduce.step and state.all_reduce.until is None
+    if not has_claim or (final := find_final(statuses, state)) is None:
+        return state
+    ends = {s.global_step for s in statuses if s.state == "finished" and not state.of(s.machine).is_behind}
+    if len(ends) < 2 and state.all_reduce.step <= final.global_step:
+        return state
+    return apply(state, events.DeviationFound(because(Cause.UNEQUAL_ENDS), is_grave=True))
 
 
 def has_ended_early(status: Status, state: RunState) -> bool:

@@ -168,10 +168,11 @@ class UnknownLossSliced(NamedTuple):
 
 
 class DeviationFound(NamedTuple):
-    """The model is no longer that of the script alone."""
+    """The model is no longer that of the script alone. The run keeps the first reason, unless another ``is_grave``."""
 
     reason: Reason
     optimizers_differ: bool = False
+    is_grave: bool = False
 
 
 class OptimizerStateCopied(NamedTuple):
@@ -352,8 +353,10 @@ def _change_all_reduce(state: RunState, event: _AllReduceChange) -> RunState:
     match event:
         case StepReduced():
             return _count_all_reduce(state, event)
-        case DeviationFound(reason, differ):
-            own = replace(own, deviation=own.deviation or reason, optimizers_differ=own.optimizers_differ or differ)
+        case DeviationFound(reason, differ, is_grave):
+            if own.deviation is None or (is_grave and own.deviation.cause is not reason.cause):
+                own = replace(own, deviation=reason)
+            own = replace(own, optimizers_differ=own.optimizers_differ or differ)
         case GradientsJudged(usual_norm, suspects):
             own = replace(own, usual_norm=usual_norm, suspects=suspects)
         case AllReducesForgotten():

@@ -474,7 +474,7 @@ class Machine:
 
     def _summarize(self, statuses: Sequence[Status], final: Status | None) -> list[str]:
         config = self._weights.config
-        state = self.state
+        state = attendance.compare_ends(statuses, self.state)
         tally = division_of(config).tally(statuses, state)
         lines = [describe_tally(tally, final, state, config), *describe_end(statuses, state, config)]
         if final is None:

@@ -96,7 +96,9 @@ def count(final: Status | None, state: RunState, *, is_synchronous: bool) -> Ste
     if final is None:
         return StepTally(state.global_step - state.sharing.first, state.sharing.missed)
     if is_synchronous and not state.of(final.machine).is_behind:
-        return StepTally(final.global_step - state.sharing.first, state.sharing.missed)
+        # If the others have trained on after its end, what their steps lack is not missing from its model.
+        later = state.sharing.work(final.machine or 0, final.global_step, state.all_reduce.short_step)
+        return StepTally(final.global_step - state.sharing.first, max(0.0, state.sharing.missed - later))
     # The model lacks what the others have trained since its script last got the weights.
     sharing = (final.state_of_script or state).sharing
     others = (sharing.work(m, step, final.global_step) for m, step in sharing.settled.items() if m != final.machine)

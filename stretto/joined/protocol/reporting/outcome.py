@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from stretto.hooks.shared.reasons import Cause
 from stretto.joined.protocol.agreement import has_too_many_machines
 from stretto.joined.protocol.divisions import EpochTally, StepTally, division_of
 from stretto.joined.protocol.reporting.sync_modes import describe_model
@@ -49,6 +50,8 @@ def _describe_steps(tally: StepTally, state: RunState) -> str:
 
 def warn_of_harm(tally: EpochTally | StepTally, state: RunState, config: RunConfig) -> str | None:
     """Return the very last line, if the model may be clearly worse than that of the script alone."""
+    if (reason := state.all_reduce.deviation) is not None and reason.cause is Cause.UNEQUAL_ENDS:
+        return None  # That is the harm, and a longer training would not cure it.
     if tally.missed_fraction > _HARMFUL:
         remedy = "Train longer to make up for that"
         if not division_of(config).reassigns_work:

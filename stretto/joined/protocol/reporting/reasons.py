@@ -59,6 +59,14 @@ _SENTENCES: Final = {
     Cause.UNCOUNTED_TOKENS: "this Trainer does not tell the tokens of a slice, so slices count by their samples",
     Cause.INEXACT_SLICES: "slices may change this training, because {}",
     Cause.SLICED_BATCH_NORM: "batch norm takes its statistics from each machine's slice, as under DDP",
+    Cause.UNEQUAL_CHOICES: (
+        "the scripts chose different {} in step {:,}. Each has only the samples and the losses of its own slices, so "
+        "let the script decide by its steps or by an evaluation instead"
+    ),
+    Cause.UNEQUAL_ENDS: (
+        "the scripts ended in different steps. Each sees another training loss and another time, so let the script "
+        "stop by its steps or by an evaluation"
+    ),
     Cause.WRONG_GRADIENTS: "it computes other gradients than another machine from the same samples; check its hardware",
     Cause.SAVED: "{}",
 }

@@ -11,7 +11,8 @@ most steps is faulty. For the same reason, a ``GradScaler`` first gets a few ove
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from itertools import combinations
 from statistics import median_low
 from typing import Final, NamedTuple, TypeAlias
 
@@ -28,6 +29,7 @@ _AGREEMENT: Final = 0.25
 """A recomputed gradient confirms a large one if it has at least this fraction of its norm."""
 _ROUNDING: Final = 1e-4
 """Unlike GPUs may prepare the same inputs with this relative difference."""
+_LAST_BITS: Final = 1e-6
 # The scores from which a machine is in doubt, is faulty by another's recomputation, and is faulty without one.
 _DOUBTFUL: Final = 3
 _REFUTED: Final = 6
@@ -132,6 +134,32 @@ def have_same_inputs(offers: Offers) -> bool:
     """Return whether scripts that each run the whole loop agree on what its micro-batches are."""
     by_micro_batch = zip(*(offer.inputs for offer in offers.values() if offer.inputs), strict=False)
     return all(max(numbers) - min(numbers) < _ROUNDING for numbers in by_micro_batch)
+
+
+def find_unequal_choice(offers: Offers) -> str | None:
+    """Return what scripts with slices have chosen differently, as by their own counts of samples or by their losses."""
+    for one, other in combinations(offers.values(), 2):
+        if _differ(one.rates, other.rates):
+            return "learning rates"
+        if one.micro_batches == other.micro_batches and _differ(one.factors, other.factors):
+            return "factors for their loss"
+    return None
+
+
+def _differ(one: Sequence[float | None], other: Sequence[float | None]) -> bool:
+    pairs = zip(one, other, strict=True) if len(one) == len(other) else ()
+    return any(a is not None and b is not None and not math.isclose(a, b, rel_tol=_LAST_BITS) for a, b in pairs)
+
+
+def select_summands(offers: Offers) -> Offers:
+    """Return those that make up the sum. If some machines still have the whole batch, the others' slices are in it."""
+    whole = {machine: offer for machine, offer in offers.items() if offer.is_whole and offer.fraction}
+    return whole if has_mixed_batches(offers) and all(offer.count <= 1 for offer in offers.values()) else offers
+
+
+def has_mixed_batches(offers: Offers) -> bool:
+    """Return whether some machines have computed whole batches, and others slices."""
+    return len({offer.is_whole for offer in offers.values() if offer.fraction}) > 1
 
 
 def add_fractions(offers: Offers) -> float:

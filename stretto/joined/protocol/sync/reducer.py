@@ -101,7 +101,7 @@ class GradientReducer:
         if not state.round and len({offer.origin[:2] for offer in offers.values()}) > 1:
             state = apply(state, events.DeviationFound(because(Cause.UNEQUAL_START)))
         state = self._link.review(state, statuses, offers)
-        counted = verdict.counted
+        counted = contributions.select_summands(verdict.counted)
         denominator = contributions.find_denominator(counted)
         scaler = offers[_find_senior(state, offers)].scaler
         if not self._reduce(state, len(statuses), counted, script, (scaler.scale if scaler else 1.0) / denominator):
@@ -210,14 +210,23 @@ def _count(state: RunState, verdict: contributions.Verdict) -> RunState:
     step = next(iter(offers.values())).global_step
     reasons = [offer.deviation for offer in offers.values() if offer.deviation]
     reasons += [because(Cause.DOUBTFUL_GRADIENTS, machine, step) for machine in verdict.doubtful]
-    if not contributions.is_each_once(offers):
+    summands = contributions.select_summands(offers)
+    if not contributions.is_each_once(summands) or contributions.has_mixed_batches(summands):
         reasons.append(because(Cause.MISMATCHED_MICRO_BATCHES, step))
     if not contributions.have_same_inputs(offers):
         reasons.append(because(Cause.UNEQUAL_INPUTS, step))
     reduced = events.StepReduced(
         step, max(offer.turns for offer in offers.values()), contributions.add_fractions(offers)
     )
-    return apply(state, *map(events.DeviationFound, reasons), reduced)
+    return apply(state, *map(events.DeviationFound, reasons), *_compare_choices(state, step, offers), reduced)
+
+
+def _compare_choices(state: RunState, step: int, offers: Offers) -> list[events.Event]:
+    """A script that has caught up may set its rate only just before its update, so the rounds compare that one."""
+    present = {machine: offer for machine, offer in offers.items() if machine not in state.sharing.returned}
+    if (choice := contributions.find_unequal_choice(present)) is None:
+        return []
+    return [events.DeviationFound(because(Cause.UNEQUAL_CHOICES, choice, step), is_grave=True)]
 
 
 def _have_same_parameters(offers: Offers) -> bool:
