@@ -47,7 +47,7 @@ class Gradients(Message):
         seconds: how long it has computed since the last exchange. An early offer expects as long as the last one.
         deviation: why it does not train as it does alone.
         inputs: from a plain loop now and then, a number for each micro-batch, on which all machines must agree.
-        is_whole: with slices, whether its batch was not cut. A loader with more workers has read further ahead.
+        is_whole: with slices, whether its batch was not cut, as one that its loader has read ahead.
         rates, factors: with slices, its learning rates, and the factors in its loss that do not follow the size of
             the slice. None stands for one that does. The machines must agree on both.
         is_early: whether the last backward pass has only begun. The rank writes each bucket once it is finished, reads

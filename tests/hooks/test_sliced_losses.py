@@ -112,11 +112,15 @@ def assert_sliced_exactly(script, *, has_claim=True):
     assert first.recipe.loss_obstacle == ""
     assert (first.deviation is None) == (second.deviation is None) == has_claim
     assert first.recipe.is_mean and any(first.slices)
-    for loss, (one, x), (other, y) in zip(script.losses(), first.offers, second.offers, strict=True):
+    steps = zip(script.losses(), first.offers, second.offers, first.slices, second.slices, strict=True)
+    for loss, (one, x), (other, y), own_slice, other_slice in steps:
         assert (one.tokens is None) == (other.tokens is None)
         total = 1 if one.tokens is None else one.tokens + other.tokens
+        joined = (x + y) / total
+        if own_slice is None and other_slice is not None:  # Then the run takes only the whole batch.
+            joined = x / (one.tokens or one.fraction)
         whole = script.differentiate(loss)
-        assert ((x + y) / total - whole).norm() <= 1e-4 * whole.norm()
+        assert (joined - whole).norm() <= 1e-4 * whole.norm()
 
 
 def classify(m, b, **options):
@@ -269,7 +273,7 @@ def test_a_schedule_is_not_taken_for_the_size_of_a_slice(factor):
     ids=["length beneath the sum", "statistic in Python", "a mean becomes a sum"],
 )
 def test_a_slice_that_may_have_had_a_wrong_gradient_withdraws_the_claim(loss):
-    assert Machine(Script(loss), 0).deviation.cause == Cause.INEXACT_SLICES
+    assert Machine(Script(loss), 1).deviation.cause == Cause.INEXACT_SLICES
 
 
 def make_convnet():
@@ -338,7 +342,7 @@ def test_a_slice_counts_by_the_samples_that_its_collator_returns_even_if_there_a
 
 def mix_up(samples):
     batch = default_collate(samples)
-    return batch | {"x": batch["x"].lerp(batch["x"].roll(1, 0), 0.3) if random.random() < 0.5 else batch["x"]}
+    return batch | {"x": batch["x"].lerp(batch["x"].roll(1, 0), 0.3) if random.random() < 0.1 else batch["x"]}
 
 
 def center(samples):
@@ -346,19 +350,37 @@ def center(samples):
     return batch | {"x": torch.from_numpy(batch["x"].numpy() - batch["x"].numpy().mean(0))}
 
 
+class Flipped:
+    def __init__(self, samples):
+        vars(self).update(default_collate(samples))
+        self.x = self.x.lerp(self.x.flip(0), 0.3)
+
+    def keys(self):
+        return vars(self)
+
+    def __getitem__(self, name):
+        return vars(self)[name]
+
+
 def hide_and_sort(samples):
     batch = default_collate(sorted(samples, key=lambda one: int(one["y"])))
-    return batch | {"hidden": default_collate(samples)["ids"] * (torch.rand(len(samples), 5) < 0.8)}
+    hidden = default_collate(samples)["ids"] * (torch.rand(len(samples), 5) < 0.8)
+    return batch | {"hidden": hidden, "boxes": [one["x"][:2, :4] for one in samples]}
 
 
-@pytest.mark.parametrize("collate", [mix_up, center])
+@pytest.mark.parametrize("collate", [mix_up, center, Flipped])
 def test_a_collator_that_combines_samples_gets_slices_but_no_claim(collate):
     machine = Machine(Script(classify, collate_fn=collate), 0)
-    assert machine.slices[-2] and "collate_fn combines" in machine.deviation.details[0]
+    assert machine.slices[2] and "collate_fn combines" in machine.deviation.details[0]
 
 
 def test_a_collator_that_masks_and_sorts_keeps_the_claim():
     assert_sliced_exactly(Script(classify, collate_fn=hide_and_sort))
+
+
+def test_only_the_first_machine_gets_one_more_whole_batch():
+    first, second = (Machine(Script(classify, batch=6, steps=7), number).slices[2:7] for number in (0, 1))
+    assert first == [0.5, 0.5, None, 0.5, 0.5] and second == [0.5] * 5
 
 
 def test_a_hard_coded_batch_size_that_fits_the_slice_too_gets_whole_batches_and_no_claim():

@@ -103,6 +103,7 @@ def workers_by_machine():
     for x in DataLoader(loader.dataset, BATCH, True, num_workers=2 * (MACHINE == "1")):
         update(optimizer, model(x), x[:, :1])
     torch.save({"weights": model.state_dict()}, f"{MACHINE}.pt")
+    model(x.requires_grad_()).sum().backward()  # as for a saliency map
 
 
 def own_gradients():

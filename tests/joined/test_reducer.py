@@ -107,3 +107,12 @@ def test_the_default_rounds_only_while_a_slow_link_has_a_second_machine(strategy
     for count in counts:
         machines.step(*[{}] * count)
     assert machines.bits == bits
+
+
+def test_a_whole_batch_changes_nothing_for_the_machines_that_slice_another_one():
+    machines = Machines()
+    groups = [{"count": 2, "micro_batches": (group,), "is_whole": not group} for group in (0, 0, 1, 1)]
+    machines.step(*groups)
+    assert machines.state.all_reduce.deviation is None
+    machines.step(*groups[:3], groups[3] | {"is_whole": True})
+    assert machines.state.all_reduce.deviation.cause is Cause.MISMATCHED_MICRO_BATCHES

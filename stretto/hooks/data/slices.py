@@ -45,6 +45,7 @@ class Slices:
         self._batches_ahead = 0
         self._places: dict[int, tuple[list[float | None], int]] = {}  # Of the recent slices, by their keys.
         self._key = 0
+        self._keeps_next_whole = False
         self.verdict = Verdict()
 
     @property
@@ -61,6 +62,11 @@ class Slices:
     def on_start(self, current: Pass) -> None:
         self._passes = {source: one for source, one in self._passes.items() if not one.finished}
         self._passes[current.source] = current
+
+    def keep_next_whole(self, current: Pass) -> None:
+        """Leave the next batch uncut, if it will be all that its step computes. Only then can the run weigh it."""
+        has_one_batch = len(self._sizes) == 1 and self._batches_per_step == current.drawn_at_first_step == 1
+        self._keeps_next_whole = has_one_batch and not self._progress.has_other_data
 
     def cut(self, source: Source, batches: Any, order: Order) -> Any:
         """Return a batch sampler with the slices of these ``batches``."""
@@ -119,7 +125,9 @@ class Slices:
         size = self._sizes.setdefault(source, (current.batch_size if current is not None else 0) or len(batch))
         number, ahead = self._locate(current, order)
         recipe = self._controller.training.recipe
-        if not (self._controller.division.cuts_batches and source.trains and (recipe.is_known or self.verdict.may_cut)):
+        may_cut = (recipe.is_known or self.verdict.may_cut) and not self._keeps_next_whole
+        self._keeps_next_whole = False
+        if not (self._controller.division.cuts_batches and source.trains and may_cut):
             order.slices.append(None)
             order.sizes.append(len(batch))
             return batch

@@ -54,6 +54,7 @@ class LossCheck:
         self._awaits_formula = False
         self._has_missed_formula = False
         self._needs_whole_batch = False
+        self._has_own_count = False
         self._publish()
 
     @property
@@ -91,6 +92,8 @@ class LossCheck:
             self._skips.on_batch(current, batch, self._controller.training.recipe.micro_batches)
         if batch.sliced and not batch.is_padded:
             self._test_collator(current)
+        if batch.sliced and self._skips.has_trained and current.steps and not self._has_own_count:
+            self._count_apart(current)
         if batch.sliced == 0:
             self._weighing.on_dummy_batch(is_in_background=get_ident() != self._thread)
         if batch.sliced and self._findings.may_use_batch_size and not self._skips.has_trained:
@@ -103,6 +106,18 @@ class LossCheck:
         if (trace := self._watcher.trace) is not None:
             with without_modes():
                 trace.add_batch(label_batch(content, batch), batch.samples, indices)
+
+    def _count_apart(self, current: Pass) -> None:
+        """Give the first machine one more whole batch, so that the scripts' own counts of samples differ from now on.
+
+        The run then notices what they decide by those. A compiler would take minutes for the other size.
+        """
+        self._has_own_count = True
+        training = self._controller.training
+        is_own_loop = not training.is_run_by_trainer and get_ident() == self._thread
+        is_cheap = self._controller.all_reduce.is_enabled and not has_compiled_functions()
+        if training.machine == 0 and is_own_loop and is_cheap:
+            self._slices.keep_next_whole(current)
 
     def _test_collator(self, current: Pass) -> None:
         """The trace begins behind it. Mixup within slices is still closer to the script than divided epochs are."""

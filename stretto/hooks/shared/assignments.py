@@ -18,7 +18,6 @@ from ..encoding import Message
 
 _GOLDEN: Final = Fraction(610, 987)
 """Its multiples spread evenly, so an odd micro-batch goes to each machine in turn."""
-_UNEVEN_STRIDE: Final = 16
 
 
 @dataclass(frozen=True)
@@ -55,19 +54,8 @@ class StepAssignment:
         return self.group[self.place] / sum(self.group)
 
     def slice(self, samples: int, batch_size: int, turn: int) -> range:
-        """Return this machine's samples of a batch, which may be shorter than ``batch_size``.
-
-        Now and then, the first machine takes a sample from the last one. So the scripts never count alike, and
-        whatever they decide by their counts differs among them, which the run notices.
-
-        >>> [len(StepAssignment(range(1), (0.5, 0.5)).slice(8, 8, turn)) for turn in (0, 1, 2, 17)]
-        [4, 5, 4, 5]
-        """
-        least = least_slice(batch_size, len(self.group))
-        own = _cut(samples, self.group, self.place, turn, least)
-        if turn % _UNEVEN_STRIDE != 1 or len(_cut(samples, self.group, len(self.group) - 1, turn, least)) <= least:
-            return own
-        return range(own.start + (self.place > 0), min(samples, own.stop + 1))
+        """Return this machine's samples of a batch, which may be shorter than ``batch_size``."""
+        return _cut(samples, self.group, self.place, turn, least_slice(batch_size, len(self.group)))
 
 
 def least_slice(batch_size: int, machines: int) -> int:

@@ -158,8 +158,9 @@ def compare_ends(statuses: Sequence[Status], state: RunState) -> RunState:
     has_claim = state.sharing.has_own_loop and state.all_reduce.step and state.all_reduce.until is None
     if not has_claim or (final := find_final(statuses, state)) is None:
         return state
-    ends = {s.global_step for s in statuses if s.state == "finished" and not state.of(s.machine).is_behind}
-    if len(ends) < 2 and state.all_reduce.step <= final.global_step:
+    others = [status for status in statuses if not state.of(status.machine).is_behind]
+    has_earlier = any(s.state == "finished" and s.global_step < final.global_step for s in others)
+    if not (has_earlier or any(s.state != "failed" and s.global_step > final.global_step for s in others)):
         return state
     return apply(state, events.DeviationFound(because(Cause.UNEQUAL_ENDS), is_grave=True))
 

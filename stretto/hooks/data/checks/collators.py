@@ -17,6 +17,9 @@ from .probes import has_position, list_fields, seed_globally
 
 _CALLS: Final = 8
 _SAMPLES: Final = 4
+_KEPT: Final = 2
+_SEEDS: Final = 32
+"""Mixup may leave most batches alone."""
 _TIMEOUT_SECONDS: Final = 120
 _Test: TypeAlias = Callable[[Callable[[Any], Any], Any], bool]
 
@@ -58,7 +61,7 @@ def _find_mixing(loader: DataLoader[Any], streams: RandomStreams) -> str:
         return ""
     if has_position(loader.dataset):
         return "its collate_fn cannot be tested without using up samples"
-    count = 3 * max(1, min(_SAMPLES, (loader.batch_size or _SAMPLES) // 2))
+    count = 3 * _KEPT
     try:
         indices = [len(loader.dataset) * at // count for at in range(count)]  # type: ignore[arg-type]
         keeps_rows = _run_in_worker(_keeps_rows, loader, indices, streams)
@@ -84,35 +87,40 @@ def _run_in_worker(test: _Test, loader: DataLoader[Any], indices: list[int], str
     return bool(result)
 
 
-def _collate(collate: Callable[[Any], Any], samples: Any, seed: int) -> list[Any]:
+def _collate(collate: Callable[[Any], Any], samples: Any, seed: int) -> dict[str, Any]:
     seed_globally(seed)
-    return [copy.deepcopy(value) for _, value in list_fields(collate(copy.deepcopy(samples)), "batch")]
+    batch = collate(copy.deepcopy(samples))
+    fields = dict(list_fields(batch, "batch")) or dict(list_fields(getattr(batch, "__dict__", {}), "batch"))
+    return copy.deepcopy(fields)
 
 
 def _repeats(collate: Callable[[Any], Any], samples: Any) -> bool:
     first = _collate(collate, samples, 0)
     later = (_collate(collate, samples, 0) for _ in range(_CALLS - 1))
-    return all(len(first) == len(other) and all(map(_is_equal, first, other)) for other in later)
+    return all(len(first) == len(other) and all(map(_is_equal, first.values(), other.values())) for other in later)
 
 
 def _keeps_rows(collate: Callable[[Any], Any], samples: Any) -> bool:
     """Return whether the first third of the samples has the same rows beside the second third as beside the last."""
-    kept = len(samples) // 3
-    batches = samples[: 2 * kept], samples[:kept] + samples[2 * kept :]
-    for seed in range(_CALLS):  # (mixup may leave some batches alone)
+    kept = samples[:_KEPT]
+    batches = samples[: 2 * _KEPT], kept + samples[2 * _KEPT :]
+    alone = _collate(collate, kept, 0)
+    for seed in range(_SEEDS):
         one, other = (_collate(collate, batch, seed) for batch in batches)
-        if not all(_have_common_rows(x, y, kept) for x, y in zip(one, other, strict=False)):
+        if not all(_have_common_rows(one[name], other[name], alone[name]) for name in {*one} & {*other} & {*alone}):
             return False
     return True
 
 
-def _have_common_rows(one: Any, other: Any, kept: int) -> bool:
-    """A collator may sort its samples. What it pads to different shapes is not compared."""
-    if isinstance(one, str) or isinstance(other, str) or one.shape != other.shape:
+def _have_common_rows(one: Any, other: Any, alone: Any) -> bool:
+    """``alone`` shows which dimension has the samples. A collator may sort them. What it pads is not compared."""
+    if any(isinstance(x, str) for x in (one, other, alone)) or one.shape != other.shape:
         return True
-    dims = [dim for dim, size in enumerate(one.shape[:2]) if size == 2 * kept]
-    pairs = ((one.swapaxes(0, dim), other.swapaxes(0, dim)) for dim in dims)
-    return not dims or any(sum(any(_is_equal(x, y) for y in ys) for x in xs) >= kept for xs, ys in pairs)
+    sizes = list(zip(alone.shape, one.shape, strict=False))
+    if (_KEPT, 2 * _KEPT) not in sizes:
+        return True
+    rows, other_rows = (x.swapaxes(0, sizes.index((_KEPT, 2 * _KEPT))) for x in (one, other))
+    return sum(any(_is_equal(x, y) for y in other_rows) for x in rows) >= _KEPT
 
 
 def _is_equal(one: Any, other: Any) -> bool:

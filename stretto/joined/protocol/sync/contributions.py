@@ -136,10 +136,14 @@ def have_same_inputs(offers: Offers) -> bool:
     return all(max(numbers) - min(numbers) < _ROUNDING for numbers in by_micro_batch)
 
 
-def find_unequal_choice(offers: Offers) -> str | None:
-    """Return what scripts with slices have chosen differently, as by their own counts of samples or by their losses."""
-    for one, other in combinations(offers.values(), 2):
-        if _differ(one.rates, other.rates):
+def find_unequal_choice(offers: Offers, returned: frozenset[int]) -> str | None:
+    """Return what scripts with slices have chosen differently, as by their own counts of samples or by their losses.
+
+    A script that has ``returned`` may get its rate only just before its update, so the rounds compare that one.
+    """
+    for pair in combinations(offers, 2):
+        one, other = (offers[machine] for machine in pair)
+        if returned.isdisjoint(pair) and _differ(one.rates, other.rates):
             return "learning rates"
         if one.micro_batches == other.micro_batches and _differ(one.factors, other.factors):
             return "factors for their loss"
@@ -152,14 +156,15 @@ def _differ(one: Sequence[float | None], other: Sequence[float | None]) -> bool:
 
 
 def select_summands(offers: Offers) -> Offers:
-    """Return those that make up the sum. If some machines still have the whole batch, the others' slices are in it."""
+    """Return those that make up the sum. If some machines have the whole batch, the others' slices are in it."""
     whole = {machine: offer for machine, offer in offers.items() if offer.is_whole and offer.fraction}
     return whole if has_mixed_batches(offers) and all(offer.count <= 1 for offer in offers.values()) else offers
 
 
 def has_mixed_batches(offers: Offers) -> bool:
-    """Return whether some machines have computed whole batches, and others slices."""
-    return len({offer.is_whole for offer in offers.values() if offer.fraction}) > 1
+    """Return whether one machine has computed a whole batch, and another one a slice of it."""
+    pairs = combinations((offer for offer in offers.values() if offer.fraction), 2)
+    return any(one.micro_batches == other.micro_batches and one.is_whole != other.is_whole for one, other in pairs)
 
 
 def add_fractions(offers: Offers) -> float:

@@ -222,9 +222,7 @@ def _count(state: RunState, verdict: contributions.Verdict) -> RunState:
 
 
 def _compare_choices(state: RunState, step: int, offers: Offers) -> list[events.Event]:
-    """A script that has caught up may set its rate only just before its update, so the rounds compare that one."""
-    present = {machine: offer for machine, offer in offers.items() if machine not in state.sharing.returned}
-    if (choice := contributions.find_unequal_choice(present)) is None:
+    if (choice := contributions.find_unequal_choice(offers, state.sharing.returned)) is None:
         return []
     return [events.DeviationFound(because(Cause.UNEQUAL_CHOICES, choice, step), is_grave=True)]
 
