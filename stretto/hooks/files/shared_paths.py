@@ -3,8 +3,9 @@
 Every copy saves, so the result is in its place whichever copy fails. Four rules keep them out of each other's way:
 
 1. A file is written anew rather than over that of another copy. A model appears only when it is complete.
-2. A path that several copies have written stays until the last of them has renamed it.
-3. Creating or deleting a path succeeds if another copy has done that already.
+2. A path that several copies have written stays until the last of them has renamed or deleted it.
+3. Creating, renaming or deleting a path succeeds if another copy has done that already, and spares what that copy has
+   saved there since.
 4. Only one copy appends text to a file: the one that has begun it, or another one once that has failed.
 """
 
@@ -24,7 +25,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from .config import CACHES, SYSTEM_FOLDERS, SharingConfig
-from .notes import CHANGED, COLLIDED, OWNED, REMOVED, WRITTEN, Notes
+from .notes import CHANGED, COLLIDED, IN_USE, OWNED, REMOVED, WRITTEN, Notes
 
 _FILE_ERRORS: Final = ("FileExistsError", "BlockingIOError", "EOFError", "UnpicklingError", "JSONDecodeError")
 _FILE_MESSAGES: Final = ("already exists", "zip archive")
@@ -41,7 +42,7 @@ class SharedPaths:
     def install(self) -> None:
         for name in ("remove", "unlink", "rmdir"):
             self._replace(os, name, self._remove)
-        self._replace(shutil, "rmtree", self._remove)
+        self._replace(shutil, "rmtree", self._remove_tree)
         self._replace(os, "mkdir", self._make_folder)
         for name in ("rename", "replace"):
             self._replace(os, name, self._rename)
@@ -67,12 +68,12 @@ class SharedPaths:
             setattr(accessor, name, shared)
 
     def _find_result(self, name: object) -> Path | None:
-        """Return the absolute path, unless it is that of a cache or a device, or the call is one of this class."""
+        """Return the absolute path, unless it is that of a cache, a lock or a device, or this class itself asks."""
         if threading.get_ident() in self._busy_threads or not isinstance(name, (str, bytes, os.PathLike)):
             return None
         path = _resolve(name)
         is_special = str(path).startswith(SYSTEM_FOLDERS) or any(part.startswith(CACHES) for part in path.parts)
-        return None if is_special or not os.path.isdir(self._folder) else path
+        return None if is_special or path.suffix == ".lock" or not os.path.isdir(self._folder) else path
 
     @contextmanager
     def _turn(self) -> Iterator[None]:
@@ -166,11 +167,12 @@ class SharedPaths:
             return
         with self._turn():
             self._notes.add(path, WRITTEN)
-            self._notes.take(path)
             is_shared = self._notes.has_other(path, WRITTEN) or self._notes.has_other(path, REMOVED)
             if is_shared and path.is_file() and not path.is_symlink() and _is_replaceable(path):
+                self._notes.keep_for_owner(path)
                 with _replacing(path) as empty:
                     empty.touch()
+            self._notes.take(path)
 
     def _make_folder(self, perform: Callable[[], None], path: Path, *_: object) -> None:
         try:
@@ -183,18 +185,35 @@ class SharedPaths:
     # Deleting and renaming
 
     def _remove(self, perform: Callable[[], None], path: Path, *_: object) -> None:
-        if os.path.lexists(path) or not self._notes.has_other(path, REMOVED):
+        is_gone = not os.path.lexists(path) and self._notes.has_other(path, REMOVED)
+        if not (is_gone or self._notes.has_other(path, IN_USE)):
             perform()
         self._notes.add(path, REMOVED)
+
+    def _remove_tree(self, perform: Callable[[], None], top: Path, *_: object) -> None:
+        """If another copy uses a part of the folder, only the rest goes."""
+        paths = [*top.rglob("*"), top] if _is_folder(top) else []
+        used = {path for path in paths if self._notes.has_other(path, IN_USE) or path.name.startswith(".stretto-")}
+        if not used:
+            self._remove(perform, top)
+        kept = used.union(*(path.parents for path in used))
+        for path in sorted(paths, reverse=True):
+            if used and path not in kept:
+                (os.rmdir if _is_folder(path) else os.unlink)(path)
+            if path == top or self._notes.has_own(path, WRITTEN):
+                self._notes.add(path, REMOVED)
 
     def _rename(self, perform: Callable[[], None], source: Path, name: Any, *_: object) -> None:
         target = _resolve(name)
         notes = self._notes
-        if not os.path.lexists(source):
+        is_repeat = notes.count_rename(source)
+        if is_repeat and notes.has_other(source, IN_USE) and os.path.lexists(target):
+            pass  # The source is what that copy has saved after its rename.
+        elif not os.path.lexists(source):
             if not (notes.has_other(source, REMOVED) and os.path.lexists(target)):
                 perform()
         elif notes.has_other(source, WRITTEN):
-            _link(source, target)
+            _link(notes.find_own_file(source), target)
         elif notes.has_other(source, REMOVED) and os.path.lexists(target) and source != target:
             _link(source, target)
             (shutil.rmtree if _is_folder(source) else os.unlink)(source)

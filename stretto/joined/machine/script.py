@@ -18,7 +18,7 @@ from stretto.core.logging import logger
 from stretto.errors import UsageError
 from stretto.hooks.encoding import decode
 from stretto.hooks.files.new_files import NewFiles
-from stretto.hooks.files.notes import COLLIDED, OWNED
+from stretto.hooks.files.notes import COLLIDED, OF_RUNNING_COPY
 from stretto.hooks.gradient_messages import Gradients, Proceed, ReadGradients, WriteGradients
 from stretto.hooks.leader_messages import Answer, Briefing, Interrupt, Question, TrainingHistory
 from stretto.hooks.messages import (
@@ -455,7 +455,8 @@ class RunningScript:
 
     def _close_undo_log(self, *, had_nothing_to_train: bool = False) -> None:
         if self.exit_code != 0:
-            forget_notes(self.undo_log, OWNED)  # Another copy continues its logs.
+            for action in OF_RUNNING_COPY:
+                forget_notes(self.undo_log, action)
         of_set_up, of_training = NewFiles(self.undo_log.config.folder).read()
         self.files_of_set_up += of_set_up
         self.files_of_training += of_training
