@@ -396,6 +396,21 @@ def test_a_view_that_has_the_size_of_the_whole_batch_by_chance_keeps_the_claim()
     assert_sliced_exactly(Script(loss, batch=6))
 
 
+def concatenate(samples):
+    words = [one["ids"][one["mask"]] for one in samples]
+    offsets = torch.tensor([0, *map(len, words[:-1])]).cumsum(0)
+    return {"y": default_collate(samples)["y"], "words": torch.cat(words), "offsets": offsets}
+
+
+@pytest.mark.parametrize("has_offsets", [False, True])
+def test_slices_keep_bags_of_embeddings(has_offsets):
+    def loss(m, b):
+        return F.cross_entropy(m(b.words, b.offsets) if has_offsets else m(b.ids), b.y)
+
+    collate = concatenate if has_offsets else default_collate
+    assert_sliced_exactly(Script(loss, lambda: nn.EmbeddingBag(6, 6), collate_fn=collate))
+
+
 def pad(samples):
     return {"x": nn.utils.rnn.pad_sequence([one["x"][one["mask"]] for one in samples])}
 

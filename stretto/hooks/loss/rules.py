@@ -147,6 +147,18 @@ def _embedding(call: Call, _: Tensor) -> Tensor:
     return merge(merge_all(table), indices[..., None])
 
 
+def _embedding_bag(call: Call, result: Tensor) -> Tensor:
+    """A bag belongs to the sample of its offset. The further results serve only the backward pass."""
+    if not result.is_floating_point():
+        return uniform(NONE)
+    table, indices, offsets, *weights = call.inputs
+    starts = offsets[: len(result)].cpu().long()
+    bags = torch.bucketize(torch.arange(len(indices), device="cpu"), starts, right=True) - 1
+    items = merge(call.expand(indices), *map(call.expand, weights))
+    rows = _merge_into(call.expand(offsets)[: len(result)], 0, bags, items)
+    return merge(merge_all(call.read(table)), rows[:, None])
+
+
 def _move(call: Call, _: Tensor) -> Tensor:
     """The operation only moves elements, so it can move their labels."""
     (_name, first), *rest = call.arguments.items()
@@ -241,6 +253,7 @@ _RULES: Final[dict[_Rule, str]] = {
     _product: r"(add)?m[mv]|(badd)?bmm",
     _distances: r"cdist_forward|euclidean_dist",
     _embedding: r"embedding",
+    _embedding_bag: r"embedding_bag(_forward_only)?",
     _move: r"cat|stack|repeat|flip|roll|constant_pad_nd|(slice|select)_backward",
     _gather: r"gather",
     _nonzero: r"nonzero",
