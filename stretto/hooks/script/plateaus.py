@@ -10,7 +10,8 @@ from ..shared.reasons import Cause, because
 from ..step.controller import StepController
 from .leader import Leader
 
-_ROUNDING: Final = 1e-3
+_ROUNDING: Final = 1e-4
+"""The scheduler's default threshold. A larger difference may change the epoch in which the rate drops."""
 
 
 class PlateauMetrics:
