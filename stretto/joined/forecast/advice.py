@@ -80,7 +80,10 @@ def _explain_restart(profile: ScriptProfile, row: RunEstimate) -> str:
         return ""
     if profile.division_on(row.machines).has_shards:
         return f"{row.machines} machines cannot share these steps, so --divide epochs saves a restart."
-    return "Shared steps would be much slower than divided epochs, so --divide epochs saves a restart."
+    return (
+        "Shared steps would be much slower than divided epochs, so --divide epochs saves a restart. "
+        "--strategy allreduce would keep your model."
+    )
 
 
 def _find_best(rows: Sequence[RunEstimate]) -> RunEstimate | None:

@@ -79,7 +79,7 @@ def _cleaning_up(script: RunningScript) -> Iterator[RunningScript]:
         remove_unused_folders(created)
         if left := sorted({path for path in created if path.is_relative_to(script.folder) and path.exists()}):
             names = repr(os.path.relpath(left[0])) + (f" and {len(left) - 1:,} more" if left[1:] else "")
-            logger.warning(f"the script has left {names}. Move away what it would refuse to overwrite, or resume from")
+            logger.warning(f"the script has left {names}. Move that away if it would resume from it, or refuse it")
 
 
 def _ended_early(exit_code: int | None) -> StrettoError:

@@ -67,7 +67,8 @@ def describe_model(state: RunState, config: RunConfig) -> str:
     counts = [f"to {bits} bits in {count:,}" for bits, count in sorted(own.rounded_steps.items())]
     how = f"gradients, rounded {' and '.join(counts)} of the steps" if counts else "exact gradients in each step"
     if deviation := _find_deviation(state):
-        return f"they all-reduced their {how}, but the model is not quite that of one machine: {explain(deviation)}"
+        degree = "not" if deviation.cause in (Cause.UNEQUAL_CHOICES, Cause.UNEQUAL_ENDS) else "not quite"
+        return f"they all-reduced their {how}, but the model is {degree} that of one machine: {explain(deviation)}"
     offer = _offer_exact(own) if counts else _offer_rounding(own)
     if own.slices_unknown_loss:
         return (
