@@ -162,9 +162,13 @@ def count_evaluated(machines):
 
 
 def list_steps(machines):
-    """Return the samples of each shared step. A repeat counts once in the first steps, and in one of one sample."""
+    """Return the samples of each shared step.
+
+    A repeat counts once in the first steps, in a step of one sample, and in the first machine's further whole batch.
+    """
     first, *others = (machine.samples_by_step() for machine in machines)
     for other in others:
+        other.pop(next((step for step, samples in other.items() if samples < first[step]), None), None)
         for step, samples in other.items():
             may_be_whole = step < WHOLE_STEPS or (first[step] | samples).total() == 1
             is_repeat = machines[0].program.has_epochs or first[step] == samples  # or else they may be equal by chance
