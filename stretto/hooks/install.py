@@ -26,6 +26,7 @@ from .encoding import decode, encode
 from .files.guard import FileGuard, guard_for
 from .frameworks import patching
 from .loss.install import install_check
+from .past.loop import LoopPast
 from .restarted_files import CatchUpFiles, guard_compiled_writers
 from .script.modules import Modules
 from .script.plateaus import PlateauMetrics
@@ -38,6 +39,7 @@ from .settings import VARIABLE, Settings
 from .shared.import_watch import when_imported
 from .shared.launcher_pipe import warn_for_all
 from .shared.torch_internals import never_compiled
+from .shared.unrecorded import unrecorded
 
 
 def install() -> None:
@@ -76,7 +78,8 @@ def install() -> None:
     _follow_backward(rank)
     loss_check = install_check(rank, data, settings, _say)
     _call_after(Optimizer, loss_check.on_optimizer, ["__init__"])
-    AccumulatingLoop(rank, data, settings, _say).install()
+    accumulation = AccumulatingLoop(rank, data, settings, _say)
+    accumulation.install()
     _follow_scalers(rank)
     _follow_clipping(rank)
     plateaus = PlateauMetrics(data.controller, rank.leader, lambda: data.recipe.ranks)
@@ -84,6 +87,8 @@ def install() -> None:
     follow_saves(lambda: rank.saves)
     if settings.undo_log is not None:
         _guard_files(guard_for(settings.undo_log), rank, data)
+    if not settings.is_dry_run:
+        LoopPast(rank, data, modules, loss_check, lambda: not accumulation.advances_generator).install()
     frameworks.install(rank, data, settings, _say)
     if settings.options.last_step is not None:
         for kind in (Optimizer, nn.Module):
@@ -94,7 +99,7 @@ def _guard_files(guard: FileGuard, rank: Rank, data: RankData) -> None:
     if guard.log.config.protects_all:
         guard_compiled_writers(guard, lacks_weights=lambda: False)
         return
-    files = CatchUpFiles(guard, data)
+    files = CatchUpFiles(guard, data, lambda: rank.past.is_whole)
     guard_compiled_writers(guard, lacks_weights=lambda: files.lacks_weights)
     rank.add_step_callback(files.on_step)
     _call_after(Optimizer, lambda _: guard.end_setup(), ["__init__"])
@@ -173,7 +178,8 @@ def _call_after(
         def wrapper(self: Any, *args: Any, **kwargs: Any) -> None:
             method(self, *args, **kwargs)
             if not torch.compiler.is_compiling():
-                callback(self)
+                with unrecorded:
+                    callback(self)
 
         return wrapper
 

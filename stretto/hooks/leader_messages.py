@@ -18,6 +18,7 @@ ENDING: Final = "end of training"
 """Begins the topic under which the run keeps the last state of a training. The step ends it."""
 OFFSET: Final = "offset of training"
 """The same for what a later training adds to its framework's step, to get that of the run."""
+MAX_RECORD_BYTES: Final = 32_000_000
 
 
 def step_of_ending(topic: str) -> int:
@@ -116,6 +117,25 @@ class Answer(Message):
 @dataclass(frozen=True)
 class Interrupt(Message):
     """Leave the all-reduce, and begin the training again."""
+
+
+@dataclass(frozen=True)
+class RecordPiece(Message):
+    """What a plain loop has read before the sync point of a step. ``hooks/past/record.py`` packs it.
+
+    Attributes:
+        last: the position of its last interval.
+        ranks: the packed intervals of each rank.
+    """
+
+    last: int
+    global_step: int
+    ranks: tuple[str, ...]
+
+    @property
+    def nbytes(self) -> int:
+        """Its size in a saved run, with the names of its fields."""
+        return 64 + sum(map(len, self.ranks))
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, TypeAlias
 from .data_messages import DataOrder, DataState, Shortfall
 from .encoding import Message
 from .gradient_messages import Proceed, ReadGradients, WriteGradients
-from .leader_messages import Briefing, Interrupt, TrainingHistory
+from .leader_messages import Briefing, Interrupt, RecordPiece, TrainingHistory
 from .shared.assignments import Assignment
 from .shared.reasons import Reason
 
@@ -29,6 +29,8 @@ IS_FETCHING: Final = 4
 """Whether the machine process is fetching checkpoints that the script has missed."""
 EVALUATION: Final = 5
 """See :mod:`~stretto.hooks.shared.evaluations`."""
+HAS_FALSE_PAST: Final = 6
+"""Whether the script has fast-forwarded, and has not got all that it knew before."""
 CHECKSUMS: Final = range(128, HEADER_BYTES // 8)
 """A number for each rank: the checksum of the model with which it has ended, or 0."""
 
@@ -159,6 +161,7 @@ class Arrival(Message):
         hides_gradients: whether its optimizers use gradients that the machines cannot all-reduce.
         deviation: why it may not train as it does alone, even with the all-reduce.
         history: from rank 0, while a framework trains.
+        record: what any other loop has read since the last arrival.
     """
 
     rank: int
@@ -196,6 +199,7 @@ class Arrival(Message):
     hides_gradients: bool = False
     deviation: Reason | None = None
     history: TrainingHistory | None = None
+    record: RecordPiece | None = None
 
 
 @dataclass(frozen=True)
@@ -285,6 +289,8 @@ class Resume(Message):
         is_active: whether the script has the weights of that step, and so evaluates and saves after it.
         last_full_sync: the latest step after which the active replicas have made a full sync.
         all_reduces: whether each step has an all-reduce.
+        record: what the script is to read in the steps or epochs that it repeats.
+        has_predecessor: whether another script was training when this one was admitted.
     """
 
     steps: int | None
@@ -299,6 +305,8 @@ class Resume(Message):
     is_active: bool = True
     last_full_sync: int = 0
     all_reduces: bool = False
+    record: tuple[RecordPiece, ...] = ()
+    has_predecessor: bool = False
 
 
 @dataclass(frozen=True)

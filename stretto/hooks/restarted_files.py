@@ -1,8 +1,8 @@
 """What becomes of the files that a script replaces while it catches up, and afterward.
 
 A script that fast-forwards takes the run's latest weights for those of its first epochs, and may save them as its
-best. So each of its steps puts the originals back. Once it has caught up, its files stand. But it may still lack its
-past, such as its best loss, so the first change of each earlier file leaves the original in the archive.
+best. So each of its steps puts the originals back. Once it has caught up, its files stand. But if it lacks its
+past, such as its best loss, the first change of each earlier file leaves the original in the archive.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ _TICK_SECONDS: Final = 0.02
 class CatchUpFiles:
     """Tells the guard of a rank whether its script is behind the run."""
 
-    def __init__(self, guard: FileGuard, data: RankData) -> None:
+    def __init__(self, guard: FileGuard, data: RankData, has_past: Callable[[], bool] = lambda: False) -> None:
+        self._has_past = has_past
         self._guard = guard
         self._log = guard.log
         self._data = data
@@ -94,7 +95,7 @@ class CatchUpFiles:
         """Warn of the new files that were written too early. They must stay, since the script may count on them."""
         created = sorted(path for path in self._created if path.exists() and path.stat().st_mtime >= self._guard.since)
         self._created = set()
-        if created:
+        if created and not self._has_past():  # (a replay checks its models itself)
             names = repr(os.path.relpath(created[0])) + (f" and {len(created) - 1:,} more" if created[1:] else "")
             logger.warning(
                 f"the script of machine {self._data.controller.training.machine} has created {names} while it caught "
@@ -105,7 +106,7 @@ class CatchUpFiles:
         if not self._has_caught_up:
             self._has_originals = True
             self._log.add(path)
-        elif not (self._knows_checkpoints and any(map(is_checkpoint_name, path.parts))):
+        elif not self._has_past() and not (self._knows_checkpoints and any(map(is_checkpoint_name, path.parts))):
             self._log.add_to_archive(path)
 
     @property

@@ -390,7 +390,7 @@ def plain(model):
                     nn.utils.clip_grad_norm_(optimizer.param_groups[0]["params"], 0.7)
                 scaler.step(optimizer)
                 optimizer.zero_grad()
-            scaler.update()
+            scaler.update(2.0 if T.twist == "other scale" and IS_VICTIM else None)
             schedule.step()
             if schedule.last_epoch == T.last_step:
                 return []

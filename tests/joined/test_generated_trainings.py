@@ -110,6 +110,10 @@ def test_a_loop_that_accumulates_keeps_its_training_by_default_even_if_a_machine
     assert CLAIM in both.said and "share the micro-batches" in both.said
 
 
+def test_a_script_with_another_loss_scale_unscales_a_short_step_like_the_others(compare):
+    compare(loop="plain", precision="scaled", samples=44, twist="other scale").assert_equal()
+
+
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", SEEDS[:40])
 def test_rounded_gradients_stay_close_to_the_script_alone(compare, seed):

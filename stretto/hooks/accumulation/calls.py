@@ -22,6 +22,17 @@ _OPERATORS: Final = ("add", "sub", "mul", "div", "truediv", "floordiv", "mod", "
 _IN_PLACE: Final = {"__setitem__", *(f"__i{name}__" for name in _OPERATORS)}
 _OPTIONS: Final = (bool, type(None), type(...), torch.dtype, torch.device, torch.memory_format)
 _SELECTING: Final = ("__getitem__", "masked_select", "nonzero", "where")
+_ABOUT_SHAPE: Final = {
+    *("shape", "size", "numel", "nelement", "__len__"),
+    *(f"{kind}_like" for kind in ("empty", "zeros", "ones", "full", "rand", "randn")),
+}
+_ABOUT_KIND: Final = {
+    *("dim", "ndim", "ndimension", "dtype", "is_floating_point", "is_complex", "requires_grad", "__hash__"),
+    *("device", "get_device", "is_cpu", "is_cuda", "is_meta", "layout", "is_sparse", "is_nested"),
+    *(f"new_{kind}" for kind in ("empty", "zeros", "ones", "full", "tensor")),
+}
+_SHAPED_LIKE_OTHER: Final = {"view_as", "reshape_as", "expand_as"}
+LIKE_OTHER: Final = {"type_as", "to", *_SHAPED_LIKE_OTHER}
 
 _numbers = WeakKeyDictionary[nn.Module, int]()
 _next_number = count()
@@ -31,6 +42,27 @@ def name_of(function: Any) -> str:
     """Return the name of a function, or of the attribute that it gets."""
     name = getattr(function, "__name__", "")
     return getattr(function.__self__, "__name__", "grad") if name == "__get__" else name
+
+
+def ignores_values(name: str, args: Any, tracked: list[Tensor]) -> bool:
+    """Return whether a call takes only the shape, the type or the device of its tracked tensor."""
+    is_first = bool(args) and args[0] is tracked[0]
+    return len(tracked) == 1 and name in (_ABOUT_SHAPE | _ABOUT_KIND if is_first else LIKE_OTHER)
+
+
+def asks_for_shape(name: str) -> bool:
+    return name in _ABOUT_SHAPE or name in _SHAPED_LIKE_OTHER
+
+
+def selects_by_mask(name: str, args: Any) -> bool:
+    """Return whether the shape of a function's result may depend on the values of a mask."""
+    return name in _SELECTING and any(map(_is_mask, leaves(args)))
+
+
+def find_target(name: str, args: Any, kwargs: Any) -> Any:
+    """Return the argument that a function writes, if any."""
+    is_in_place = name in _IN_PLACE or (name.endswith("_") and not name.endswith("__"))
+    return args[0] if is_in_place and args else kwargs.get("out")
 
 
 def has_parameters(module: nn.Module) -> bool:
@@ -63,11 +95,7 @@ class Call:
     @property
     def target(self) -> Any:
         """The argument that it writes, if any."""
-        args, kwargs = self.arguments
-        if self.module is not None:
-            return None
-        is_in_place = self.name in _IN_PLACE or (self.name.endswith("_") and not self.name.endswith("__"))
-        return args[0] if is_in_place and args else kwargs.get("out")
+        return find_target(self.name, *self.arguments) if self.module is None else None
 
     def make(self) -> Any:
         args, kwargs = self.arguments
@@ -90,7 +118,7 @@ class Call:
 
     def find_sizes(self) -> list[int] | None:
         """Return the numbers that may determine the shapes of its results; None if they are not all known."""
-        if self.name in _SELECTING and any(map(_is_mask, self.leaves)):
+        if selects_by_mask(self.name, self.arguments):
             return None
         parts = [self._list_sizes(x) for x in self.leaves]
         return None if None in parts else [size for part in parts for size in part or ()]

@@ -14,11 +14,13 @@ from torch import Tensor
 
 from ..data import RankData
 from ..data.random_streams import CommonState
+from ..frameworks import patching
 from ..script.gradients import parameters_of
 from ..script.rank import Rank
 from ..settings import Settings
 from ..shared.seeds import derive_seed
 from ..shared.torch_internals import never_compiled
+from ..shared.unrecorded import unrecorded
 from ..step.divisions import choose_division
 from .forward_passes import ForwardPasses, Place
 from .forward_state import ForwardState
@@ -62,6 +64,8 @@ class AccumulatingLoop:
                 end(afterward)
 
         torch.autograd.backward = backward
+        for name in ("unscale_", "step"):
+            patching.replace(torch.amp.GradScaler, name, self._sum_first)
         self._rank.add_update_callback(self._before_update)
         self._rank.add_step_callback(self._on_step)
         self._rank.add_first_sync_callback(self._judge)
@@ -70,6 +74,11 @@ class AccumulatingLoop:
     def _is_in_charge(self) -> bool:
         """False with several ranks, which must all run the micro-batch after which DDP or FSDP communicates."""
         return self._controller.training.runs_whole_loop and self._rank.is_training and self._data.recipe.ranks == 1
+
+    @property
+    def advances_generator(self) -> bool:
+        """Whether even a deferred forward pass moves the generator with which the script draws its batches."""
+        return self._state.draws.has_any
 
     # The number of micro-batches
 
@@ -172,10 +181,17 @@ class AccumulatingLoop:
 
     # The sum
 
+    def _sum_first(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """A ``GradScaler`` reads its scale before the gradients, and the all-reduce may give it another one."""
+        if self._sum is not None:
+            self._on_read()
+        return original(*args, **kwargs)
+
     def _on_read(self) -> None:
         if not (self._state.is_busy or self._controller.is_waiting):
             never_compiled(self._close_sum)()
 
+    @unrecorded
     def _close_sum(self) -> None:
         self._reads.stop()
         if (current := self._sum) is not None:

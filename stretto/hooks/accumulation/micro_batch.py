@@ -15,28 +15,18 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from ..shared.torch_internals import count_writes, swap_contents
+from ..shared.torch_internals import swap_contents
+from ..shared.unrecorded import unrecorded
 from . import graphs
-from .calls import Call, name_of
+from .calls import LIKE_OTHER, Call, asks_for_shape, ignores_values, name_of
 from .examples import Example, can_imitate, describe, is_cache, is_plain, list_tensors
 from .forward_state import ForwardState
-from .module_state import read_state
+from .module_state import read_effects
 from .nested import leaves, map_leaves
 from .randomness import MicroBatchRandomness, drawing_from
 from .tape import Entry, Tape
 from .tracked import Lineage, Slot, Tracked, find_tracked, owner_of, release, released, slot_of, sum_up, track
 
-_ABOUT_SHAPE: Final = {
-    *("shape", "size", "numel", "nelement", "__len__"),
-    *(f"{kind}_like" for kind in ("empty", "zeros", "ones", "full", "rand", "randn")),
-}
-_ABOUT_KIND: Final = {
-    *("dim", "ndim", "ndimension", "dtype", "is_floating_point", "is_complex", "requires_grad", "__hash__"),
-    *("device", "get_device", "is_cpu", "is_cuda", "is_meta", "layout", "is_sparse", "is_nested"),
-    *(f"new_{kind}" for kind in ("empty", "zeros", "ones", "full", "tensor")),
-}
-_SHAPED_LIKE_OTHER: Final = {"view_as", "reshape_as", "expand_as"}
-_LIKE_OTHER: Final = {"type_as", "to", *_SHAPED_LIKE_OTHER}
 _ABOUT_GRADIENT: Final = {"retain_grad", "register_hook"}
 _MOST_CALLS: Final = 5000
 """More calls without a backward pass are an evaluation outside ``torch.no_grad()``."""
@@ -100,20 +90,21 @@ class MicroBatch:
 
     # The script's calls
 
+    @unrecorded
     def on_function(self, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         name = name_of(function)
         tracked = find_tracked((args, kwargs))
         if name == "backward" and args[0] is tracked[0] and "gradient" in kwargs:
             return torch.autograd.backward(args[0], kwargs.pop("gradient"), **kwargs)
-        if not _ignores_values(name, args, tracked):
+        if not ignores_values(name, args, tracked):
             if not self._state.is_busy:
                 self.is_inspected |= name in _ABOUT_GRADIENT
                 return self.on_call(Call(function, args, kwargs))
             self.compute()  # A module has found it inside an object.
-        elif name in _ABOUT_SHAPE | _SHAPED_LIKE_OTHER and slot_of(tracked[0]).shape is None:
+        elif asks_for_shape(name) and slot_of(tracked[0]).shape is None:
             self.compute()
         with released(tracked):
-            if self.is_deferred and (name.startswith("new_") or name.endswith("_like") or name in _LIKE_OTHER):
+            if self.is_deferred and (name.startswith("new_") or name.endswith("_like") or name in LIKE_OTHER):
                 args, kwargs = map_leaves(lambda x: _make_template(x) if x is tracked[0] else x, (args, kwargs))
             return function(*args, **kwargs)
 
@@ -222,7 +213,7 @@ class MicroBatch:
     def _make_watched(self, call: Call, key: int, entry: Entry, *, is_known: bool) -> tuple[Any, bool]:
         """Return the result, and whether the call is known to have done nothing else."""
         is_watched = call.module is not None and not is_known and self._state.examples.has_seen(key)
-        before = _read_effects(call) if is_watched else None
+        before = read_effects(call) if is_watched else None
         may_draw = call.module is not None or self._state.draws.may_draw(key)  # (swapping generators takes time)
         with self._randomness.active(on_cpu=may_draw), drawing_from(entry.generator_state):
             result = call.make()
@@ -233,7 +224,7 @@ class MicroBatch:
             return result, False
         if before is None:
             return result, call.module is None or is_known
-        changed = next((place[0] for place, value in _read_effects(call).items() if before.get(place) != value), None)
+        changed = next((place[0] for place, value in read_effects(call).items() if before.get(place) != value), None)
         if changed is not None:
             self._state.note_side_effect(changed)
         return result, changed is None
@@ -336,12 +327,6 @@ class MicroBatch:
         self._is_over = True
 
 
-def _ignores_values(name: str, args: Any, tracked: list[Tensor]) -> bool:
-    """Return whether a call takes only the shape, the type or the device of its tracked tensor."""
-    is_first = bool(args) and args[0] is tracked[0]
-    return len(tracked) == 1 and name in (_ABOUT_SHAPE | _ABOUT_KIND if is_first else _LIKE_OTHER)
-
-
 def _make_template(stand_in: Tensor) -> Tensor:
     return torch.empty((), dtype=stand_in.dtype, device=stand_in.device).expand(stand_in.shape)
 
@@ -367,12 +352,6 @@ def _separate(result: Any, arguments: list[Any]) -> Any:
     if len(set(map(id, tensors)) - seen) == len(tensors):
         return result
     return map_leaves(lambda x: x.view_as(x) if is_plain(x) else x, result)
-
-
-def _read_effects(call: Call) -> dict[tuple[str, int], object]:
-    assert call.module is not None
-    arguments = [(id(x), isinstance(x, Tensor) and count_writes(x)) for x in leaves(call.arguments)]
-    return {**read_state(call.module), (f"the arguments of {call.name}", 0): arguments}
 
 
 def _explain_read(call: Call, *, has_backward: bool) -> str:

@@ -11,12 +11,20 @@ from torch import Tensor, nn
 
 from ..data.optional_numpy import HAS_NUMPY, np
 from ..script.modules import fingerprint
-from ..shared.torch_internals import NormBase, own_buffers, own_parameters
+from ..shared.torch_internals import NormBase, count_writes, own_buffers, own_parameters
+from .calls import Call
 from .nested import leaves
 
 _SAMPLE: Final = 1 << 12
 _MOST_ITEMS: Final = 64
 _OF_PYTORCH: Final = frozenset(vars(nn.Module()))
+
+
+def read_effects(call: Call) -> dict[tuple[str, int], object]:
+    """Return the state of a call's module and of its arguments."""
+    assert call.module is not None
+    arguments = [(id(x), isinstance(x, Tensor) and count_writes(x)) for x in leaves(call.arguments)]
+    return {**read_state(call.module), (f"the arguments of {call.name}", 0): arguments}
 
 
 def read_state(model: nn.Module) -> dict[tuple[str, int], object]:

@@ -36,6 +36,10 @@ class DrawCounts:
             return None
         return torch.get_rng_state() if len(counts) < _COUNTED_CALLS or min(counts) == max(counts) > 0 else None
 
+    @property
+    def has_any(self) -> bool:
+        return any(min(counts) == max(counts) > 0 for counts in self._counts.values())
+
     def may_draw(self, key: int) -> bool:
         return self._counts.get(key) != [0] * _COUNTED_CALLS
 

@@ -12,6 +12,7 @@ from typing import Any
 
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler
 
+from ..shared.unrecorded import unrecorded
 from .digests import length_of
 from .orders import Order
 from .passes import Pass
@@ -84,6 +85,7 @@ class EndlessBatches:
     def __iter__(self) -> EndlessBatches:
         return self
 
+    @unrecorded
     def __next__(self) -> Any:
         if self._pass is None or self._pass.drew_last:
             self._pass = self._follow(self._pass)

@@ -20,6 +20,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from ..shared.counters import read_counters
+from ..shared.unrecorded import unrecorded
 from ..step.controller import StepController
 from .checks.collators import find_dependence
 from .checks.probes import has_position
@@ -103,6 +104,18 @@ class LazyLoading:
             self._reasons.add(reason)
             self._say(f"Each machine loads all batches, because {reason}.")
 
+    def may_leave_out(self, loader: DataLoader[Any]) -> bool:
+        """Return whether a script that catches up needs none of its batches, and gets the same later ones without."""
+        source = self._sources.of(loader)
+        if not can_defer(loader) or loader.batch_sampler is None or source.is_stream or has_position(loader.dataset):
+            return False
+        trains = source.divided or source.trains
+        if trains and not (source.follows_indices and self._controller.division.is_in_lockstep):
+            return False
+        if _has_generator(loader.collate_fn):
+            return False
+        return not self._find_dependence(source, loader)
+
     def on_sync(self) -> None:
         for iterator in self._iterators:
             iterator.reconsider()
@@ -138,10 +151,13 @@ class LazyLoading:
         is_ready = current.divided and (loader.num_workers > 0 or source in self._collators_count)
         return is_ready and self._may_skip_collator(source, loader)
 
-    def _may_skip_collator(self, source: Source, loader: DataLoader[Any]) -> bool:
+    def _find_dependence(self, source: Source, loader: DataLoader[Any]) -> str:
         if source not in self._dependences:
             self._dependences[source] = find_dependence(loader, self._streams)
-        if reason := self._dependences[source]:
+        return self._dependences[source]
+
+    def _may_skip_collator(self, source: Source, loader: DataLoader[Any]) -> bool:
+        if reason := self._find_dependence(source, loader):
             self.explain(reason)
         return not reason
 
@@ -203,6 +219,7 @@ class _PassIterator:
     def __iter__(self) -> _PassIterator:
         return self
 
+    @unrecorded
     def __next__(self) -> Any:
         batch = self._draw(self)
         self.drawn += 1

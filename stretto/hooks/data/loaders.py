@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader, get_worker_info
 
 from ..shared.errors import UsageError
 from ..shared.torch_internals import has_process_group
+from ..shared.unrecorded import unrecorded
 from .digests import length_of
 from .endless import EndlessBatches, EpochShards, find_wrapped
 from .lazy_loading import LazyLoading
@@ -216,6 +217,7 @@ class Loaders:
             self.sources.of(loader).rest = None
             generator.set_state(state)
 
+    @unrecorded
     def finish(self, current: Pass) -> None:
         if not current.finished:
             self.progress.on_finish(current)
@@ -259,6 +261,7 @@ class Loaders:
         if not len(loader):
             self._next_pass(made, None)  # refuses the empty shard, whose endless repetition would hang
 
+    @unrecorded
     def _next_pass(self, made: _Made, last: Pass | None) -> Pass:
         if last is not None:
             self.finish(last)
@@ -293,6 +296,7 @@ class _Batches:
     def __iter__(self) -> _Batches:
         return self
 
+    @unrecorded
     def __next__(self) -> Any:
         current = self._pass
         batch = self._ahead.pop() if self._ahead else next(self._batches, _END)

@@ -9,6 +9,7 @@ from typing import Final
 
 import torch
 
+from ..shared.unrecorded import unrecorded
 from .digests import content_digest, digest
 from .forward_watch import ForwardWatch
 from .orders import Order
@@ -99,12 +100,13 @@ class DataProgress:
         self.samples = ""
         self.forwards = ForwardWatch()
         """Watches what the script does with the last batch of a pass that has not trained."""
-        self.watch_batch: Callable[[Pass, object], None] = lambda *_: None
+        self.batch_watchers: list[Callable[[Pass, object], None]] = []
         self._used: dict[Pass, None] = {}
         self.steps_per_batch = self.batches_per_step = 1
         self.has_other_data = False
         """Whether a step was made outside the divided passes. Its data may be drawn between them, as rollouts are."""
 
+    @unrecorded
     def on_batch(self, current: Pass, batch: object, *, is_last: bool) -> None:
         if self.steps in _SAMPLED_STEPS and current.has_gradients and len(current.contents) < _SAMPLED_BATCHES:
             current.contents.append(content_digest(batch))
@@ -120,7 +122,8 @@ class DataProgress:
         current.drew_with_gradients = torch.is_grad_enabled()
         current.thread = get_ident()
         self._used[current] = None
-        self.watch_batch(current, batch)
+        for watch in self.batch_watchers:
+            watch(current, batch)
 
     def on_training(self) -> None:
         """The script computes gradients or makes a step, so the passes that it has drawn from do not only read."""

@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader, IterableDataset, RandomSampler, get_wor
 
 from ..shared.import_watch import fall_back, when_imported
 from ..shared.seeds import derive_seed
+from ..shared.unrecorded import unrecorded
 from .digests import length_of
 from .empty_slices import SliceIndices, fetch
 from .fastai import patch_fastai
@@ -44,6 +45,7 @@ class _Patches:
         self._subclasses = WeakSet[type]()
 
     def _wrap(self, original: Callable[..., Any], replacement: Callable[..., Any]) -> Callable[..., Any]:
+        @unrecorded
         @wraps(original)
         def patched(*args: Any, **kwargs: Any) -> Any:
             return replacement(original, *args, **kwargs) if self._loaders.are_followed() else original(*args, **kwargs)

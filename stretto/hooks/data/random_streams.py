@@ -15,10 +15,11 @@ import multiprocessing
 import os
 import random
 import threading
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any, Final
 
 import torch
+from torch import Tensor
 
 from ..shared.devices import accelerator_in_use
 from ..shared.seeds import derive_seed
@@ -328,6 +329,20 @@ def _set_states(python: Any, numpy: Any) -> None:
     random.setstate(python)
     if HAS_NUMPY:
         np.random.mtrand.set_bit_generator(numpy)
+
+
+def describe_generators() -> object:
+    """Return a value that changes whenever a global generator is used."""
+    modules = [torch, *map(torch.get_device_module, filter(None, [accelerator_in_use()]))]
+    of_numpy = HAS_NUMPY and copy.deepcopy(np.random.mtrand.get_bit_generator()).random_raw()
+    return random.getstate(), of_numpy, [Tensor.tolist(module.get_rng_state()) for module in modules]
+
+
+def keeping_generators() -> AbstractContextManager[None]:
+    """Return a context after which PyTorch's generators are as before."""
+    kind = accelerator_in_use()
+    devices = [torch.get_device_module(kind).current_device()] if kind else []
+    return torch.random.fork_rng(devices, device_type=kind or "cpu")
 
 
 def is_main_thread() -> bool:

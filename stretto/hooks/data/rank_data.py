@@ -148,7 +148,7 @@ class RankData:
 
     def watch_batches(self, callback: Callable[[Pass, object], None]) -> None:
         """Show it each batch before the script gets that."""
-        self._progress.watch_batch = callback
+        self._progress.batch_watchers.append(callback)
 
     def name_training(self, loader: object) -> None:
         if isinstance(loader, DataLoader):

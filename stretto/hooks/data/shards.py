@@ -16,6 +16,7 @@ import torch
 from torch.utils.data import BatchSampler, DistributedSampler, Sampler
 
 from ..shared.errors import UsageError
+from ..shared.unrecorded import unrecorded
 from ..step.controller import StepController
 from .backlog import MAX_SAMPLES
 from .digests import HEAD, digest, length_of, summarize
@@ -327,6 +328,7 @@ class ShardIterator:
     def __iter__(self) -> ShardIterator:
         return self
 
+    @unrecorded
     def __next__(self) -> Any:
         if not self._head:  # not in __init__, because loaders also make iterators that they never use
             self._order.take_seed()
@@ -365,6 +367,7 @@ class ShardIterator:
 class StreamShard(ShardIterator):
     """The shard of a loader that has no sampler."""
 
+    @unrecorded
     def __next__(self) -> Any:
         return self._order.cursor.take(super().__next__)
 

@@ -47,6 +47,8 @@ class Slices:
         self._key = 0
         self._keeps_next_whole = False
         self.verdict = Verdict()
+        self.find_recorded_sizes: Callable[[int], list[int]] = lambda _: []
+        """Returns those of the slices of a replayed step. The script may count their samples."""
 
     @property
     def read_ahead(self) -> int:
@@ -135,6 +137,8 @@ class Slices:
         part = self._controller.orders.assignment_for(step, recipe.micro_batches)
         own = self._controller.division.cut(part, len(batch), size, number)
         order.slices.append(len(own) / len(batch))
+        if not own and (sizes := self.find_recorded_sizes(step)):
+            own = range(sizes[number % self._batches_per_step % len(sizes)])
         own = own or range(2)  # (the script needs a batch, and batch norm a pair)
         if order.withheld is not None and (rest := [*batch[: own.start], *batch[own.stop :]]):
             order.withhold(rest)

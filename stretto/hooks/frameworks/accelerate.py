@@ -290,6 +290,8 @@ class AccelerateAdapter:
         queue = self._queue
         ends_step = left == 1 or ends_epoch
         self._queue = None if ends_step else queue
+        if not ends_step and queue.remaining <= self._context.rank.past.count_recorded_passes():
+            yield load(batch)  # A replaying script reads as many losses as the record has.
         for own in queue.swap(batch, ends_step=ends_step):
             steps_before = self._controller.counter.completed_steps
             yield load(own)

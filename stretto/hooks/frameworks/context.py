@@ -235,6 +235,11 @@ class MicroBatchQueue:
         self._index = -1
         self._held: dict[int, tuple[Any, float | None]] = {}
 
+    @property
+    def remaining(self) -> int:
+        """The micro-batches that the framework has yet to bring."""
+        return self._plan.count - self._index - 1
+
     def swap(self, micro_batch: Any, *, ends_step: bool, owner: object = None) -> Iterator[Any]:
         """Yield the micro-batch to compute in place of this one, or nothing."""
         self._index += 1

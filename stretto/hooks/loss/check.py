@@ -55,6 +55,7 @@ class LossCheck:
         self._has_missed_formula = False
         self._needs_whole_batch = False
         self._has_own_count = False
+        self._is_paused = False
         self._publish()
 
     @property
@@ -79,13 +80,24 @@ class LossCheck:
             self._findings.is_complete = True
         self._publish()
 
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Inside, the script computes nothing. A test that is due goes on afterward."""
+        self._is_paused = True
+        self._watcher.trace = None
+        self._watcher.update()
+        try:
+            yield
+        finally:
+            self._is_paused = False
+
     def after_fork(self) -> None:
         self._watcher.trace = None
         self._thread = None
 
     def on_batch(self, current: Pass, content: object) -> None:
         indices = self._slices.count_indices(current)
-        if not (indices and self._is_needed) or isinstance(content, LazyBatch):
+        if not (indices and self._is_needed) or self._is_paused or isinstance(content, LazyBatch):
             return
         batch = self._batches.add(current.source, content, indices, self._slices.latest)
         if get_ident() == self._thread and not self._controller.training.is_run_by_trainer:
@@ -137,6 +149,8 @@ class LossCheck:
         self._turn = 0
 
     def on_step(self) -> None:
+        if self._is_paused:
+            return
         if self._batches.thread != self._thread:  # (it reads ahead, so its batches do not tell the turns)
             self._turn = 0
         if self._steps_left and self._batches.thread is not None:

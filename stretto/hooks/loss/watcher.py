@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from ..shared.torch_internals import TorchDispatchMode, has_compiled_functions, innermost_dispatch_mode, without_modes
+from ..shared.unrecorded import unrecorded
 from .trace import Trace
 
 
@@ -56,6 +57,7 @@ class Watcher(TorchDispatchMode):
         entered.enter_context(self)
         self._entered = entered
 
+    @unrecorded
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
         if self.trace is not None and not self.trace.failure and not self._is_paused:

@@ -48,6 +48,11 @@ class ChangedBuffers:
             if has_changed and name not in healed and not x.isnan().any()
         ]
 
+    def find_once(self, optimizers: Sequence[Optimizer]) -> None:
+        """A script that is admitted at a full sync gets the others' tensors without having described its own."""
+        if not self._found:
+            self._find(optimizers)
+
     def release(self) -> None:
         self._found = {}
 

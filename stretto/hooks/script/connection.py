@@ -20,6 +20,7 @@ from ..leader_messages import Answer, Briefing, Interrupt, Question, TrainingHis
 from ..messages import (
     CHECKSUMS,
     EVALUATION,
+    HAS_FALSE_PAST,
     HAS_STEPPED,
     HEADER_BYTES,
     HEARTBEAT,
@@ -76,6 +77,9 @@ class MachineConnection:
     def publish_unfinished(self, is_unfinished: bool) -> None:
         if self.rank == 0:
             self._header[IS_UNFINISHED] = is_unfinished
+
+    def publish_false_past(self) -> None:
+        self._header[HAS_FALSE_PAST] = 1
 
     def publish_evaluation(self, step: int, loss: float) -> None:
         if self.rank == 0:

@@ -17,6 +17,7 @@ from ..gradient_messages import Overlap, Proceed, ReadGradients, ScalerState, Wr
 from ..messages import Order
 from ..shared.reasons import Cause, because
 from ..shared.torch_internals import has_addresses, has_process_group, local_tensor, multiply_all
+from ..shared.unrecorded import unrecorded
 from ..step.values import Contribution
 from .connection import MachineConnection
 from .early_send import EarlySend
@@ -119,6 +120,7 @@ class GradientExchange:
             self._pause = self._pause_left = 4 * self._pause
         return overlap
 
+    @unrecorded
     def complete(
         self,
         loss: Tensor | float = 0.0,

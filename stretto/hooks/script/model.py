@@ -135,5 +135,8 @@ class RankModel:
                 (self._optimizer_transfer or self._changed_buffers).write(memory, order.offsets)
             case RestoreStatistics():
                 self._buffers.restore_statistics(order.buffers)
+            case ReadState() if self._optimizer_transfer is not None:
+                self._optimizer_transfer.read(memory, order.offsets)
             case ReadState():
-                (self._optimizer_transfer or self._changed_buffers).read(memory, order.offsets)
+                self._changed_buffers.find_once(optimizers)
+                self._changed_buffers.read(memory, order.offsets)

@@ -154,6 +154,11 @@ class OwnState:
         """Whether the script has restarted, counts its own steps, and has yet to ask for the run's past."""
         return self._may_ask and not self._controller.division.is_in_lockstep
 
+    @property
+    def is_incomplete(self) -> bool:
+        """Whether the user was told that the script lacks some of the leader's state."""
+        return bool(self._told)
+
     def after_step(self, *, is_repeating: bool = False) -> None:
         self.end_setup()
         self._schedules.on_step()

@@ -17,6 +17,7 @@ from ..messages import Arrival, Proposal
 from ..settings import Settings
 from ..shared.devices import check_not_captured
 from ..shared.evaluations import find_loss
+from ..shared.unrecorded import unrecorded
 from ..step.optimizer_calls import ParameterSet
 from ..step.values import EpochProgress
 from .backward import BackwardPasses
@@ -34,6 +35,7 @@ from .optimizer_states import count_steps
 from .optimizer_transfer import Companions
 from .overflows import Overflows
 from .own_state import OwnState
+from .past import Past
 from .refusals import InnerOptimizers, UpdatesByHand
 from .schedule_states import ScheduleStates
 from .schedules import Schedules
@@ -68,7 +70,7 @@ class Rank:
         self.leader = Leader(settings, data.controller, self.clock)
         self.backward = BackwardPasses()
         self.losses = StepLosses()
-        self.micro_batches = MicroBatchTimer(self.clock, lambda: self.backward.loss)
+        self.micro_batches = MicroBatchTimer(self.clock, unrecorded(lambda: self.backward.loss))
         self.overflows = Overflows(self.backward)
         self.plateaus = WeakKeyDictionary[Any, None]()
 
@@ -107,12 +109,14 @@ class Rank:
             is_restarted=self.leader.is_restarted,
         )
         self.history = RankHistory(data.controller, self.leader, self.own_state)
+        self.past = Past()
 
         # The call of step() in progress
         self._outermost: Optimizer | None = None  # It may call the steps of other optimizers.
         self._updated: ParameterSet | None = None  # None if the call does not count.
         self._updated_in_backward: dict[ParameterSet, None] = {}  # Hooks may call step() for each parameter.
 
+    @unrecorded
     def add_optimizer(self, optimizer: Optimizer) -> None:
         """Number the optimizers in the order of their creation. The order of their steps may differ by machine."""
         if optimizer in self._optimizers:
@@ -216,6 +220,10 @@ class Rank:
         ):
             self._connection.publish_evaluation(self._controller.counter.global_step, loss)
 
+    def publish_false_past(self) -> None:
+        if self._connection is not None:
+            self._connection.publish_false_past()
+
     @property
     def loss_scale(self) -> float:
         """The factor on the loss of this backward pass.
@@ -242,6 +250,7 @@ class Rank:
 
     # optimizer.step()
 
+    @unrecorded
     def before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
         if not self._is_linked:
             return
@@ -296,6 +305,7 @@ class Rank:
         if self._connect().ranks == 1:  # (of several ranks, usually only one saves)
             self.saves = UnannouncedSaves(self._controller, self.leader, self._model.tensors, self.before_save)
 
+    @unrecorded
     def after_step(self, optimizer: Optimizer, *_: object) -> None:
         if optimizer is not self._outermost:
             self._learning_rates.restore(optimizer)
@@ -350,8 +360,10 @@ class Rank:
         for scheduler in self.plateaus:
             self._schedule_states.add_scheduler(scheduler, is_new=False)
         self.own_state.after_step(is_repeating=self._data.is_repeating)
+        self.past.before_update_ends()
         if controller.syncs.is_due:
             self._sync(self._model)
+        self.past.after_update()
         # Between all-reduces, a round compares all weights, and has no outer step that an edit could mislead.
         if controller.counter.is_step_complete and not (
             controller.all_reduce.is_enabled or controller.orders.is_fast_forwarding
@@ -404,6 +416,7 @@ class Rank:
 
     # Sync points between two steps. The last step may have been skipped, or could not know that it was the last.
 
+    @unrecorded
     def before_save(self) -> None:
         """Give all machines the same weights. All ranks of the script must call it."""
         if self._outermost is None:
@@ -434,6 +447,7 @@ class Rank:
     def on_epoch_end(self) -> None:
         if not self._controller.syncs.awaits_last_step(self._epoch):
             self.before_save()
+        self.past.on_epoch_end()
 
     def on_zero_grad(self) -> None:
         """Call it at ``zero_grad()``.
@@ -454,7 +468,7 @@ class Rank:
     def _sync(self, model: RankModel, *, before_save: bool = False) -> None:
         while self._first_sync_callbacks:
             self._first_sync_callbacks.pop()()
-        with self._controller.interruptible():
+        with self._controller.interruptible(), self.past.syncing():
             self._controller.begin_sync(before_save=before_save)
             self.history.on_sync()
             if self.leader.is_restarted:
@@ -471,6 +485,7 @@ class Rank:
                 )
             self._interval.after_sync(is_full=arrival.needs_full_sync)
             self._controller.end_sync(orders, before_save=before_save)
+            self.past.receive(orders.record, arrival.rank)
         if orders.steps is None:
             self._is_linked = False
         else:
@@ -502,6 +517,7 @@ class Rank:
             deviation=controller.training.deviation,
             hides_gradients=controller.all_reduce.hides_gradients,
             history=self.history.describe(is_in_step=is_in_step) if self._connect().rank == 0 else None,
+            record=self.past.pack(),
             rates=rates,
             data=self._data.describe(),
             has_loaded_state=self._has_loaded_state,

@@ -9,6 +9,7 @@ from torch.optim import Optimizer
 
 from ..shared.counters import read_counters
 from ..shared.reasons import Cause, because
+from ..shared.unrecorded import unrecorded
 from ..step.controller import StepController
 from .gradients import parameters_of
 from .modules import Modules, fingerprint
@@ -35,6 +36,7 @@ class SideEffects:
         self._step = -1
         self._steps = 0
 
+    @unrecorded
     def before_micro_batch(self, owner: object) -> None:
         """``owner`` is the object whose ``training_step`` computes it, if there is one."""
         self._before = {}
@@ -51,6 +53,7 @@ class SideEffects:
             self._owner = owner
             self._before = dict(self._read())
 
+    @unrecorded
     def after_micro_batch(self, *, may_go_on: bool = False) -> None:
         """Call it after a micro-batch, to find the state that it has changed.
 

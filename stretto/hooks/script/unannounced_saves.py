@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from ..data.random_streams import is_main_thread
 from ..shared.import_watch import when_imported
 from ..shared.torch_internals import local_tensor
+from ..shared.unrecorded import unrecorded
 from ..step.controller import StepController
 from .leader import Leader
 from .tensors import TrainedTensors
@@ -62,6 +63,7 @@ class UnannouncedSaves:
         if not is_routine:
             self.before_save()
 
+    @unrecorded
     def before_save(self) -> None:
         controller = self._controller
         if self._after_step is None or os.getpid() != self._pid or not is_main_thread():

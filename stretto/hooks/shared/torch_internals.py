@@ -94,6 +94,11 @@ def is_tracing() -> bool:
     return torch.compiler.is_compiling() or CompileContext.try_get() is not None
 
 
+def is_transforming() -> bool:
+    """Return whether the compiler, the JIT's tracer or a transform such as ``vmap`` has made the present tensors."""
+    return is_tracing() or torch._C._is_tracing() or torch._C._are_functorch_transforms_active()
+
+
 def before_each_compilation(callback: Callable[[], None]) -> None:
     """Call it whenever the compiler begins with a function. The compiler must have been imported."""
     torch._dynamo.on_compile_start(lambda *_: callback())  # type: ignore[attr-defined]

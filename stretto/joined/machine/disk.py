@@ -32,6 +32,7 @@ from stretto.joined.protocol.divisions import division_of, sync_mode_of
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.leadership import seniority
 from stretto.joined.protocol.ports import Script
+from stretto.joined.protocol.record import Record
 from stretto.joined.protocol.resuming import is_at_end
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Status
@@ -53,6 +54,7 @@ class ThisDisk(Disk):
     """
 
     def __init__(self, launch: Launch, host: ThisHost, group: Collectives, model: Model, memory: SharedMemory) -> None:
+        super().__init__()
         self._launch = launch
         self._host = host
         self._group = group
@@ -95,6 +97,7 @@ class ThisDisk(Disk):
 
     def adopt(self, extras: Extras) -> None:
         self._names, self._host.saved_buffers = extras
+        self.record = Record()  # (the next round brings that of these weights)
         if self._host.script is not None:
             self._host.script.buffers = extras.buffers
 
@@ -113,7 +116,10 @@ class ThisDisk(Disk):
         fast_forwards = division_of(saved.header.config).fast_forwards
         history = self.history if fast_forwards else self._kept.history_with_past(state.round)
         header = replace(saved.header, machine=self._machine, names=names, buffers=buffers, history=history)
-        return SavedRun(header, saved.tensors).with_optimizer_state(self._kept.optimizer_at(state.global_step))
+        reads = [piece for piece in self.record.after(-1) if piece.global_step <= state.global_step]
+        return SavedRun(replace(header, reads=reads), saved.tensors).with_optimizer_state(
+            self._kept.optimizer_at(state.global_step)
+        )
 
     def _snapshot_if_better(self, state: RunState) -> SavedRun | None:
         """A slightly older state that is complete is worth more, unless it does not know that a training has ended."""
@@ -246,6 +252,7 @@ class ThisDisk(Disk):
         if saved is not None and loads:
             self._model.load(saved)
             self.adopt(Extras(saved.header.names, saved.header.buffers))
+            self.record = Record(saved.header.reads)
             self._kept.history = saved.header.history
             self._kept.optimizer = saved.optimizer_state()
             self._kept_at = time.monotonic()

@@ -17,6 +17,7 @@ from stretto.core.storages import own_storage
 from stretto.hooks.messages import (
     CHECKSUMS,
     EVALUATION,
+    HAS_FALSE_PAST,
     HAS_STEPPED,
     HEADER_BYTES,
     HEARTBEAT,
@@ -64,6 +65,13 @@ class SharedMemory:
     @property
     def evaluation(self) -> tuple[int, float] | None:
         return evaluations.unpack(self._header[EVALUATION])
+
+    @property
+    def has_false_past(self) -> bool:
+        return bool(self._header[HAS_FALSE_PAST])
+
+    def reset_past(self) -> None:
+        self._header[HAS_FALSE_PAST] = 0
 
     def set_fetching(self, is_fetching: bool) -> None:
         self._header[IS_FETCHING] = is_fetching

@@ -182,6 +182,7 @@ class MachineResult:
             self._source = leader.label
             arguments = (self._service, script, caught_up_at)
             self._updating = threading.Thread(target=self._fetch_missed, args=arguments, daemon=True)
+            script.set_fetching(True)
             self._updating.start()
 
     @property
@@ -205,6 +206,8 @@ class MachineResult:
             logger.warning(
                 f"machine {script.machine} lacks what the leader has saved while it caught up ({e}). It trains on"
             )
+        finally:
+            script.set_fetching(False)
 
     # The end
 

@@ -20,7 +20,7 @@ from stretto.hooks.encoding import decode
 from stretto.hooks.files.new_files import NewFiles
 from stretto.hooks.files.notes import COLLIDED, OF_RUNNING_COPY
 from stretto.hooks.gradient_messages import Gradients, Proceed, ReadGradients, WriteGradients
-from stretto.hooks.leader_messages import Answer, Briefing, Interrupt, Question, TrainingHistory
+from stretto.hooks.leader_messages import Answer, Briefing, Interrupt, Question, RecordPiece, TrainingHistory
 from stretto.hooks.messages import (
     Add,
     Arrival,
@@ -67,6 +67,7 @@ class RunningScript:
         briefing: what its ranks are told at their start, or when they next go on.
         report: what its ranks have sent, while they wait in an optimizer step.
         history: what its framework remembered at the last sync point.
+        record: what any other loop has read before that.
         buffers: the latest copies, which each start of the command gets back.
         undo_log: has the originals of the files that this start of the command has replaced.
         files_of_set_up, files_of_training: what the first start of a default run has created, once it has ended.
@@ -105,6 +106,7 @@ class RunningScript:
         port = 0 if self._launch.gpus is None else find_free_port()
         self._told: Briefing | None = None
         self._memory.pop_unfinished()
+        self._memory.reset_past()
         settings = settings_for(self.config, self.machine, self.briefing, self._ranks.address, port)
         if self._is_dry_run:
             settings = replace(settings, is_dry_run=True, fractions=(1.0,))
@@ -124,6 +126,7 @@ class RunningScript:
         self._holders: dict[Slot, list[int]] = {}
         self._global_step = 0
         self.history: TrainingHistory | None = None
+        self.record: RecordPiece | None = None
         self._adopted: TrainingHistory | None = None
         self._effort = Effort()
         self.report: Report | None = None
@@ -162,6 +165,14 @@ class RunningScript:
     @property
     def evaluation(self) -> tuple[int, float] | None:
         return self._memory.evaluation
+
+    @property
+    def has_false_past(self) -> bool:
+        return self._memory.has_false_past
+
+    def set_fetching(self, is_fetching: bool) -> None:
+        """Meanwhile, the script waits before it loads a file that it has missed."""
+        self._memory.set_fetching(is_fetching)
 
     @property
     def changed_buffers(self) -> list[StateTensor]:
@@ -239,9 +250,8 @@ class RunningScript:
             self._step_seconds.append(first.seconds / timed)
         distinct = arrivals if any(slot.part for slot in found) else [first]
         changed_buffers = {arrival.rank: arrival.changed_buffers for arrival in arrivals}
-        self._state_holders = StateHolders(
-            changed_buffers, find_replicas(self._holders) if first.needs_full_sync else []
-        )
+        self._state_holders = StateHolders(changed_buffers, find_replicas(self._holders))
+        self.record = _combine_records(arrivals)
         before = Effort() if is_first else self._effort
         self._effort = Effort(
             before.steps + first.steps, before.working + first.seconds, first.waited_seconds, first.spared_seconds
@@ -461,6 +471,11 @@ class RunningScript:
         self.files_of_set_up += of_set_up
         self.files_of_training += of_training
         close_undo_log(self.undo_log, had_nothing_to_train=had_nothing_to_train)
+
+
+def _combine_records(arrivals: Sequence[Arrival]) -> RecordPiece | None:
+    texts = tuple(arrival.record.ranks[0] if arrival.record else "" for arrival in arrivals)
+    return arrivals[0].record and replace(arrivals[0].record, ranks=texts)
 
 
 def _merge(blocks: Iterable[Block]) -> dict[Slot, tuple[int, int] | None]:

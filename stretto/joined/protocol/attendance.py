@@ -113,12 +113,23 @@ def _find_waits(statuses: Sequence[Status]) -> list[tuple[float, float]]:
 
 
 def check_leader(statuses: Sequence[Status], state: RunState, config: RunConfig) -> RunState:
-    """Return the state without its leader, if that is lost or has less data than others. The next round chooses one."""
+    """Return the state without its leader, if that is lost or has less data than others. The next round chooses one.
+
+    A leader whose script has a false past gives way to one that has not.
+    """
     leader = next((status for status in statuses if status.machine == state.leader), None)
     if state.leader is None or leader is None or leader.state in ("starting", "failed"):
         return apply(state, events.LeaderChanged(None))
+    if leader.has_false_past and (successor := _find_successor(leader, statuses, state)) is not None:
+        return apply(state, events.LeaderChanged(successor))
     has_less_data = config.options.data == "own" and bool(find_overrunning(statuses, state))
     return apply(state, events.LeaderChanged(None)) if has_less_data else state
+
+
+def _find_successor(leader: Status, statuses: Sequence[Status], state: RunState) -> int | None:
+    """Return a machine that is as far as the leader, and whose script has its past."""
+    sound = [s for s in statuses if is_active(s, state) and not s.has_false_past and not has_ended_early(s, state)]
+    return next((s.machine for s in sound if state.of(s.machine).missed <= state.of(leader.machine).missed), None)
 
 
 def find_source(machine: int, statuses: Sequence[Status], state: RunState, config: RunConfig) -> Status | None:
@@ -158,6 +169,8 @@ def compare_ends(statuses: Sequence[Status], state: RunState) -> RunState:
     has_claim = state.sharing.has_own_loop and state.all_reduce.step and state.all_reduce.until is None
     if not has_claim or (final := find_final(statuses, state)) is None:
         return state
+    if final.has_false_past:
+        return apply(state, events.DeviationFound(because(Cause.LACKS_STATE, "all of its history"), is_grave=True))
     others = [status for status in statuses if not state.of(status.machine).is_behind]
     has_earlier = any(s.state == "finished" and s.global_step < final.global_step for s in others)
     if not (has_earlier or any(s.state != "failed" and s.global_step > final.global_step for s in others)):

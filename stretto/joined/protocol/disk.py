@@ -8,6 +8,7 @@ from typing import NamedTuple
 from stretto.hooks.leader_messages import TrainingHistory
 from stretto.hooks.messages import Buffer
 from stretto.joined.protocol.ports import Script
+from stretto.joined.protocol.record import Record
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Status
 
@@ -36,7 +37,10 @@ class Saved(NamedTuple):
 
 
 class Disk:
-    """This one keeps nothing. See :class:`stretto.joined.machine.disk.ThisDisk`."""
+    """This one keeps only the ``record``, in memory. See :class:`stretto.joined.machine.disk.ThisDisk`."""
+
+    def __init__(self) -> None:
+        self.record = Record()
 
     def find_saved(self) -> Saved | None:
         """Give all machines the latest saved run. :meth:`settle_saved` follows.

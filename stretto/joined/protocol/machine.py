@@ -244,6 +244,7 @@ class Machine:
             sent=self._group.sent_bytes,
             cores=self._weights.cores,
             mark=self._host.mark,
+            record_end=None if self._disk.record.is_full else self._disk.record.end,
         )
         return own if sync_points is None else sync_points.describe(own)
 
@@ -421,6 +422,7 @@ class Machine:
         if self.state.sharing.assignments and not any(attendance.is_active(s, self.state) for s in statuses):
             script = self.script if any(one.machine == self._share for one in participants) else None
             self.state = resuming.restore_scripts(self.state, self._group, self._disk, script)
+        self._disk.record.share(self._group, statuses, self.state.leader)
         resuming.share_past(self.state, self._group, self._disk, participants, self.script)
         before = data_checks.remember_datasets(self.state, participants)
         before = self._link.look_for_recovery(before, participants)

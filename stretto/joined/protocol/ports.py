@@ -7,7 +7,7 @@ from typing import NamedTuple, Protocol
 
 from stretto.core.user_messages import UserMessage
 from stretto.hooks.gradient_messages import Gradients, Proceed, WriteGradients
-from stretto.hooks.leader_messages import Answer, Briefing, Question, TrainingHistory
+from stretto.hooks.leader_messages import Answer, Briefing, Question, RecordPiece, TrainingHistory
 from stretto.hooks.messages import Resume, StateTensor
 from stretto.hooks.shared.tiles import Precision, TileLayout
 from stretto.joined.protocol.layout import Slot
@@ -103,6 +103,12 @@ class Script(Protocol):
 
     @property
     def history(self) -> TrainingHistory | None: ...
+
+    @property
+    def record(self) -> RecordPiece | None: ...
+
+    @property
+    def has_false_past(self) -> bool: ...
 
     def adopt_history(self, history: TrainingHistory) -> None: ...
 

@@ -82,13 +82,14 @@ class StateTransfer:
         """Give the same buffers to the scripts that may save next. Only those whose updates count offer theirs."""
         plan = self._plan
         saving = {one.machine: one.report for one in plan.participants if one.report.needs_full_sync}
-        if len(saving) < 2 or not any(report.has_changed_buffers for report in saving.values()):
+        receivers = saving.keys() | plan.admitted
+        if len(receivers) < 2 or not any(report.has_changed_buffers for report in saving.values()):
             return
-        script = self._script_among(saving)
+        script = self._script_among(receivers)
         weight = 0.0 if script is None else plan.weights.get(script.machine, 0.0)
         offers = gather(self._group, script.changed_buffers if script and weight else [], list[StateTensor])
         leader_first = sorted(self._labels, key=lambda machine: machine != plan.state.leader)
-        replicas = {self._labels[machine]: plan.state.of(machine) for machine in leader_first if machine in saving}
+        replicas = {self._labels[machine]: plan.state.of(machine) for machine in leader_first if machine in receivers}
         for bucket in plan_buffer_buckets({label: offers[label] for label in replicas if label in offers}, replicas):
             self._weights.share(bucket, script, weight)
 

@@ -6,6 +6,7 @@ and train on. That needs nothing but the state of the run. At any other one, the
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Collection, Iterable, Sequence
 from itertools import zip_longest
 
@@ -49,6 +50,8 @@ class SyncPoints:
         self._state_of_script: RunState | None = None
         self._state_of_corrections: RunState | None = None
         self._has_shared_weights = False
+        self._record_end = -1
+        """How far the script has got the record."""
 
     def wait(self, seconds: float, state: RunState) -> None:
         """Wait at most this long for the ranks, and serve them if they come."""
@@ -64,12 +67,15 @@ class SyncPoints:
         script = self.script
         if report.is_first:
             self._earlier_steps = 0
+            self._record_end = -1
         self.report = replace(report, steps=report.steps + self._earlier_steps)
         self._global_step = script.global_step
         corrections = self._corrections
         self._corrections = {}
         if not is_current(state, script.machine, report):
             return
+        if script.record is not None:
+            self._disk.record.extend([script.record])
         if corrections:
             script.add(corrections)
             self._state_of_script = self._state_of_corrections
@@ -89,7 +95,7 @@ class SyncPoints:
         """Return ``status`` with what is known of the script."""
         script = self.script
         status = replace(status, machine=script.machine, quiet_seconds=round(script.quiet_seconds))
-        status = replace(status, evaluation=script.evaluation)
+        status = replace(status, evaluation=script.evaluation, has_false_past=script.has_false_past)
         if self._is_sketch_due:
             status = replace(status, sketch=self._sketch)
             self._sketch = []
@@ -189,4 +195,13 @@ class SyncPoints:
         rates = state.rates if state.of(self.script.machine).follows_rates else {}
         order = Resume(whole, self._global_step, rates, state.has_old_rates, state.factor)
         self.script.briefing = brief(self.script.machine, state, self._weights.config)
-        self.script.resume(division_of(self._weights.config).complete(order, state, self.script.machine))
+        order = division_of(self._weights.config).complete(order, state, self.script.machine)
+        self.script.resume(self._add_record(order))
+
+    def _add_record(self, order: Resume) -> Resume:
+        """Give a script that repeats steps or epochs the pieces that it lacks."""
+        if order.fast_forward_until <= order.global_step and not (self.report and self.report.lacks_past):
+            return order
+        pieces = self._disk.record.after(self._record_end)
+        self._record_end = self._disk.record.end
+        return dataclasses.replace(order, record=tuple(one for one in pieces if one.global_step >= order.global_step))

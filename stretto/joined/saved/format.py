@@ -239,6 +239,12 @@ class SavedHistory(Struct):
     own: SavedOwnHistory | None = None
 
 
+class SavedRecordPiece(Struct):
+    last: int
+    global_step: int
+    ranks: tuple[str, ...]
+
+
 class SavedHeader(Struct):
     config: SavedConfig = field(name="record")
     state: SavedState
@@ -251,3 +257,4 @@ class SavedHeader(Struct):
     buffers: dict[str, SavedBuffer] = {}
     optimizer: list[SavedStateTensor] | None = None
     history: SavedHistory | None = None
+    reads: list[SavedRecordPiece] = []

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Struct
 
 from stretto.hooks.data_messages import Reading
-from stretto.hooks.leader_messages import CallbackFile, Decision, OwnHistory, TrainingHistory
+from stretto.hooks.leader_messages import CallbackFile, Decision, OwnHistory, RecordPiece, TrainingHistory
 from stretto.hooks.messages import Buffer, StateTensor
 from stretto.hooks.shared.assignments import Assignment
 from stretto.hooks.shared.reasons import Cause, because
@@ -43,6 +43,7 @@ class Header(Struct, frozen=True, kw_only=True):
         buffers: the small buffers of that machine's script, by name.
         optimizer: describes the last tensors, which have the bytes of the scripts' optimizer state.
         history: what the scripts and their framework remember.
+        reads: the record of a plain loop.
     """
 
     config: RunConfig
@@ -56,6 +57,7 @@ class Header(Struct, frozen=True, kw_only=True):
     buffers: dict[str, Buffer] = {}
     optimizer: list[StateTensor] | None = None
     history: TrainingHistory | None = None
+    reads: list[RecordPiece] = []
 
     @property
     def worth(self) -> Worth:
@@ -83,6 +85,7 @@ _SAVED_TYPES: Final[dict[type, type]] = {
     TrainingHistory: saved.SavedHistory,
     OwnHistory: saved.SavedOwnHistory,
     CallbackFile: saved.SavedCallbackFile,
+    RecordPiece: saved.SavedRecordPiece,
     RunState: saved.SavedState,
     Cadence: saved.SavedCadence,
     ReplicaProgress: saved.SavedReplica,

@@ -63,7 +63,9 @@ class SavedRun:
         return SavedRun(replace(self.header, optimizer=state.entries), [*self.tensors, *state.tensors])
 
     def without_momentum(self) -> SavedRun:
-        header = replace(self.header, buckets=[], optimizer=None, history=None, outer=flatten({}).metadata.decode())
+        header = replace(
+            self.header, buckets=[], optimizer=None, history=None, reads=[], outer=flatten({}).metadata.decode()
+        )
         return SavedRun(header, self.tensors[: len(header.blocks)])
 
     def weights(self) -> dict[Slot, Tensor]:

@@ -61,6 +61,7 @@ class ToyDisk(Disk):
         rng: random.Random,
         on_dropped: Callable[[], None],
     ) -> None:
+        super().__init__()
         self._memory = memory
         self._on_dropped = on_dropped
         self._found: SavedRun | None = None

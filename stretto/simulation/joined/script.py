@@ -155,6 +155,14 @@ class ToyScript:
             training=1, global_step=self.global_step, state=json.dumps([*self.command.metrics.items()])
         )
 
+    @property
+    def record(self) -> None:
+        """A simulated script reads no tensors."""
+
+    @property
+    def has_false_past(self) -> bool:
+        return False
+
     def adopt_history(self, history: TrainingHistory) -> None:
         self.command.metrics = dict(json.loads(history.state))
 

@@ -38,8 +38,8 @@ class ResumeChecks:
             return
         self._say(
             "This script leaves out the batches that the run has trained, so it makes fewer steps than it plans. Its "
-            "early stopping counts the short epochs. If all scripts have restarted, a schedule in steps does not reach "
-            "its end, unless it is from torch.optim. To avoid both, let the script resume from checkpoints."
+            "training metrics count the short epochs. If all scripts have restarted, a schedule in steps does not "
+            "reach its end, unless it is from torch.optim. To avoid both, let the script resume from checkpoints."
         )
 
     def find_skipping_sampler(self) -> str:

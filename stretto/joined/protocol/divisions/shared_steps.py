@@ -255,6 +255,7 @@ class SharedSteps:
             assignments=sharing.assignments,
             fast_forward_until=settled if settled > order.global_step else 0,
             last_full_sync=sharing.last_full_sync,
+            has_predecessor=state.of(state.leader).admitted_at < state.of(machine).admitted_at,
             all_reduces=self.sync_mode(state).is_synchronous,
             data=None if seed is None else DataOrder(epoch=epoch, seed=seed),
         )

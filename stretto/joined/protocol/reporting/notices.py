@@ -228,12 +228,11 @@ class Notices:
                 f"{plan.state.global_step:,}"
             )
         elif one.report.is_first and one.global_step < plan.state.global_step:
-            how = "" if one.report.data.recipe.counts_steps else ". Its loop still computes a little, so it may never"
             text = (
                 f"machine {self._name(one.machine)} fast-forwards through {plan.state.global_step - one.global_step:,} "
-                f"finished steps, and gets no work until it has caught up{how}"
+                "finished steps, and gets no work until it has caught up"
             )
-            self._say(text if how else Detail(text))
+            self._say(Detail(text))
 
     def _describe_changes(self, before: RunState, state: RunState) -> None:
         old = before.sharing.assignments[-1]

@@ -1,0 +1,11 @@
+"""Gives a restarted loop its *past*: its best loss, its patience and all else that it has learned of its training.
+
+A script learns of its training only by reading tensors. Start with ``loop``.
+
+1. While it trains, its reads go into a *record* (``reads``, ``record``), which all machines keep.
+2. While it fast-forwards, it *replays*: each read returns the recorded value (``replay``).
+3. So nothing needs to be computed (``skipping``, ``stand_ins``), loaded (``batches``) or shown (``output``).
+4. What a replay cannot bring back is reported (``verdict``): other reads, ``copies`` of weights, and ``saves``.
+
+The third only saves time, so it yields to any doubt.
+"""

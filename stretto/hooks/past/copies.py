@@ -1,0 +1,76 @@
+"""Notices a replaying script that copies its weights, as to keep its best model. It has those of a later step."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from torch import Tensor, nn
+from torch.multiprocessing.reductions import StorageWeakRef
+from torch.optim import Optimizer
+
+from ..frameworks.patching import replace
+from ..script.gradients import parameters_of
+from ..shared.torch_internals import has_storage, local_tensor
+from ..shared.unrecorded import unrecorded
+from .methods import intercept
+from .mode import Mode
+
+
+class WeightCopies:
+    """Those that were made during the replay. ``has_weights_of_run`` tells whether the script was admitted."""
+
+    def __init__(
+        self, mode: Mode, list_optimizers: Callable[[], Iterable[Optimizer]], has_weights_of_run: Callable[[], bool]
+    ) -> None:
+        self._mode = mode
+        self._list_optimizers = list_optimizers
+        self._has_weights_of_run = has_weights_of_run
+        self._weights: set[StorageWeakRef | None] | None = None
+        self._copies: list[StorageWeakRef] = []
+
+    def install(self) -> None:
+        for name in ("clone", "cpu", "to", "half", "__deepcopy__"):
+            intercept(name, lambda x: self._is_replaying and self.is_weight(x), self._copy)
+        replace(nn.Module, "load_state_dict", self._load)
+
+    @property
+    def _is_replaying(self) -> bool:
+        return self._mode.replays and self._mode.is_in_loop
+
+    def on_interval(self) -> None:
+        self._weights = None
+        self._copies = [one for one in self._copies if not one.expired()]
+
+    @property
+    def are_kept(self) -> bool:
+        return bool(self._copies)
+
+    def is_weight(self, x: Tensor) -> bool:
+        if (storage := _find_storage(x)) is None:
+            return False
+        if self._weights is None:
+            self._weights = set(map(_find_storage, parameters_of(self._list_optimizers())))
+        return storage in self._weights
+
+    @unrecorded
+    def _copy(self, original: Callable[..., Tensor], /, *args: Any, **kwargs: Any) -> Tensor:
+        result = original(*args, **kwargs)
+        if not self.is_weight(result) and (storage := _find_storage(result)) is not None:
+            self._copies.append(storage)
+        return result
+
+    def _load(
+        self, original: Callable[..., Any], module: nn.Module, /, state_dict: Any, *args: Any, **kwargs: Any
+    ) -> Any:
+        """A script may have gone back to its best model. The run's weights include that, and must stay."""
+        if self._is_replaying and self._has_weights_of_run() and any(map(self.is_weight, module.parameters())):
+            state_dict = module.state_dict()
+        return original(module, state_dict, *args, **kwargs)
+
+
+def _find_storage(x: Tensor) -> StorageWeakRef | None:
+    x = local_tensor(x)
+    if type(x) not in (Tensor, nn.Parameter) or not has_storage(x):
+        return None
+    return StorageWeakRef(x.untyped_storage())

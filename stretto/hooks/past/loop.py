@@ -1,0 +1,266 @@
+"""Cuts a script's loop into intervals, and decides whether each is recorded or replayed."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from threading import get_ident
+from typing import Final
+
+import torch
+
+from ..data import RankData
+from ..data.passes import Pass
+from ..leader_messages import RecordPiece
+from ..loss.check import LossCheck
+from ..loss.weighing import has_several_ranks
+from ..script.modules import Modules
+from ..script.past import Past
+from ..script.rank import Rank
+from ..shared.torch_internals import has_compiled_functions
+from .batches import SkippedBatches
+from .copies import WeightCopies
+from .mode import Mode
+from .output import RepeatedOutput
+from .reads import Reads
+from .record import BATCH_SIZES, LOSSES, Recorder
+from .replay import Replay
+from .saves import SavedModels
+from .skipping import Skipping
+from .snapshots import has_moving_average, keep_plateaus, keep_statistics
+from .stand_ins import StandIn
+from .step_calls import StepCalls
+from .verdict import COPIED_WEIGHTS, NO_RECORD, Verdict
+
+_UPDATES: Final = 16
+"""With shared steps, the position of an interval is so many times its step, plus the earlier updates in that step."""
+_COMPUTED_STEPS: Final = 2
+"""So many are not skipped at either end of a replay. Loops look at their last outputs, and draw batches ahead."""
+
+
+class LoopPast(Past):
+    """The record and the replay of one rank. ``may_skip`` is false if only computed steps keep the script's batches."""
+
+    def __init__(
+        self, rank: Rank, data: RankData, modules: Modules, loss_check: LossCheck, may_skip: Callable[[], bool]
+    ) -> None:
+        self._rank = rank
+        self._data = data
+        self._controller = data.controller
+        self._modules = modules
+        self._loss_check = loss_check
+        self._may_skip = may_skip
+        self._mode = mode = Mode(lambda: rank.is_in_optimizer)
+        self._verdict = Verdict(data.controller.training.machine, rank.publish_false_past)
+        self._recorder = Recorder()
+        self._replay = Replay(self._verdict)
+        self._copies = WeightCopies(mode, lambda: rank.optimizers, lambda: data.controller.orders.latest.is_active)
+        self._reads = Reads(mode, self._recorder, self._replay, self._verdict, self._copies.is_weight)
+        self._saves = SavedModels(mode, self._recorder, self._replay, self._verdict, rank.wait_for_checkpoints)
+        self._skipping = Skipping(mode, data, self._replay, self._verdict)
+        self._batches = SkippedBatches(mode, data)
+        self._output = RepeatedOutput(mode)
+        self._calls = StepCalls(mode, rank, self._recorder, self._reads, self._skipping)
+        self._position = -1
+        self._replayed_from: int | None = None  # The step at which the present replay has begun.
+        self._has_begun = False
+        self._has_replayed = False
+        self._while_skipping = ExitStack()
+        self._restore_statistics: Callable[[], None] | None = None
+
+    def install(self) -> None:
+        """Patch what a script may import by name. The rest waits until no framework is seen to run the loop."""
+        self._rank.past = self
+        os.register_at_fork(after_in_child=self._after_fork)
+        self._calls.install()
+        self._saves.install()
+        self._batches.install()
+        if self._rank.leader.is_restarted:
+            self._output.watch_logs()
+        self._data.watch_batches(self._on_batch)
+        self._data.slices.find_recorded_sizes = lambda step: self._find_recorded(step, BATCH_SIZES)
+
+    @property
+    def is_whole(self) -> bool:
+        return self._has_replayed and not self._verdict.has_failed and self._is_in_lockstep and self._has_one_rank
+
+    @property
+    def _is_in_lockstep(self) -> bool:
+        return self._controller.division.is_in_lockstep
+
+    @property
+    def _has_one_rank(self) -> bool:
+        """Several ranks communicate inside their model, so each must compute. They keep their smallest slices."""
+        return not has_several_ranks()
+
+    def count_recorded_passes(self) -> int:
+        return len(self._find_recorded(self._controller.counter.current_step, LOSSES))
+
+    def _find_recorded(self, step: int, kind: str) -> list[int]:
+        """Return what the record has from the interval that leads to this step."""
+        if not (self._mode.replays and self._has_one_rank):
+            return []
+        found = None
+        for position in range(max(self._position, (step - 1) * _UPDATES), step * _UPDATES):
+            if (interval := self._replay.find(position)) is None:
+                break
+            found = interval
+        return (found or {}).get(kind, [])
+
+    # The script's events
+
+    def before_update_ends(self) -> None:
+        if not self._is_in_lockstep or self._find_position() != self._position:
+            self._end_interval()
+
+    def after_update(self) -> None:
+        if self._rank.own_state.is_incomplete and self._has_replayed:
+            self._verdict.fail()
+        if not self._is_in_lockstep:
+            if not self._data.is_repeating:
+                self._end_replay()
+        elif self._mode.thread is None:
+            self._begin_step()
+
+    def on_epoch_end(self) -> None:
+        if not self._is_in_lockstep and self._is_followed:
+            self._end_interval()
+            self._position = self._data.place.epoch
+            if not self._data.is_repeating:
+                self._begin_recording()
+            elif self._begin_replaying():
+                self._set_skipping(True)
+            else:
+                self._verdict.fail(NO_RECORD)
+
+    def _on_batch(self, current: Pass, _: object) -> None:
+        if not current.divided or self._mode.thread is None:
+            return
+        if not self._is_in_lockstep:
+            self._end_interval()
+        elif self._controller.division.cuts_batches and not self._mode.replays:
+            self._recorder.add(BATCH_SIZES, self._data.slices.count_indices(current))
+
+    def _after_fork(self) -> None:
+        self._mode.thread = None
+
+    # The sync points
+
+    def pack(self) -> RecordPiece | None:
+        return self._recorder.pack(self._controller.counter.global_step)
+
+    def receive(self, pieces: tuple[RecordPiece, ...], rank: int) -> None:
+        for piece in pieces:
+            self._recorder.count_earlier(piece)
+            self._replay.add(piece, rank)
+
+    @contextmanager
+    def syncing(self) -> Iterator[None]:
+        """A script gets the run's state some steps early. Its replay must neither see that nor change it."""
+        self._put_statistics_back()
+        restore_plateaus = keep_plateaus(list(self._rank.plateaus))
+        yield
+        if self._controller.orders.is_fast_forwarding and self._is_followed:
+            self._restore_statistics = keep_statistics(self._modules, self._rank.backward.scaler)
+            if self._replay.find(self._find_position()) is not None:
+                restore_plateaus()
+
+    def _put_statistics_back(self) -> None:
+        if self._restore_statistics is not None:
+            self._restore_statistics()
+            self._restore_statistics = None
+
+    # The intervals
+
+    @property
+    def _is_followed(self) -> bool:
+        """Each start of a script computes its first steps. A framework's adapter copies its history instead."""
+        controller = self._controller
+        return controller.syncs.has_synced and self._rank.is_training and not controller.training.is_run_by_trainer
+
+    def _find_position(self) -> int:
+        first = self._controller.counter.global_step * _UPDATES
+        return min(max(first, self._position + 1), first + _UPDATES - 1)
+
+    def _begin_step(self) -> None:
+        orders = self._controller.orders
+        step = self._controller.counter.global_step
+        self._position = self._find_position()
+        until = orders.latest.fast_forward_until
+        if self._is_followed and step <= until and self._begin_replaying():
+            assert self._replayed_from is not None
+            self._mode.skipped_steps = until - _COMPUTED_STEPS - step
+            if self._controller.counter.is_step_complete:
+                self._set_skipping(self._mode.skipped_steps > 0 and step >= self._replayed_from + _COMPUTED_STEPS)
+            return
+        self._mode.replays = False
+        self._set_skipping(False)
+        if self._is_followed and step + 1 < until:  # (a spare may be a step ahead of the run, and has its weights)
+            self._verdict.fail(NO_RECORD)
+        if orders.may_save:
+            self._end_replay()
+            if self._is_followed:
+                self._begin_recording()
+
+    def _begin_recording(self) -> None:
+        self._mode.thread = get_ident()
+        if not self._has_begun:
+            self._has_begun = True
+            self._reads.install()
+            self._calls.watch_modules()
+
+    def _begin_replaying(self) -> bool:
+        if not self._replay.begin_interval(self._position):
+            return False
+        self._begin_recording()
+        self._mode.replays = True
+        if self._replayed_from is None:
+            self._replayed_from = self._controller.counter.global_step
+        if not self._has_replayed:
+            self._has_replayed = True
+            StandIn.on_function = torch.compiler.disable(self._skipping.on_function)
+            self._copies.install()
+            self._saves.begin_checking()
+            self._output.watch_terminal()
+        return True
+
+    def _end_interval(self) -> None:
+        if self._mode.thread is None:
+            return
+        self._mode.thread = None
+        if not self._mode.replays:
+            self._recorder.end_interval(self._position)
+            return
+        self._replay.end_interval(self._position)
+        self._copies.on_interval()
+        self._output.on_interval()
+        if not self._is_in_lockstep:
+            self._mode.replays = False
+            self._set_skipping(False)
+
+    def _set_skipping(self, is_wanted: bool) -> None:
+        if not is_wanted:
+            self._mode.skips = False
+            self._while_skipping.close()
+        elif not self._mode.skips and self._has_one_rank and self._may_skip():
+            self._while_skipping.enter_context(self._loss_check.paused())
+            try:
+                if has_compiled_functions():
+                    self._while_skipping.enter_context(torch.compiler.set_stance("force_eager"))
+                self._mode.skips = True
+            except (AttributeError, RuntimeError):  # Before PyTorch 2.6, or inside a compiled function.
+                self._while_skipping.close()
+
+    def _end_replay(self) -> None:
+        self._put_statistics_back()
+        if self._replayed_from is None:
+            return
+        self._replayed_from = None
+        self._skipping.forget()
+        self._batches.forget()
+        self._calls.forget()
+        # While another script trains, the next full sync brings its moving averages.
+        is_first = self._is_in_lockstep and not self._controller.orders.latest.has_predecessor
+        if self._copies.are_kept or (is_first and has_moving_average(self._modules, self._rank.optimizers)):
+            self._verdict.fail(COPIED_WEIGHTS)

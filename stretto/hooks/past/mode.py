@@ -1,0 +1,36 @@
+"""What happens to the script's reads and computations at present. ``loop`` sets it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from threading import get_ident
+
+from ..shared.unrecorded import unrecorded
+
+
+@dataclass
+class Mode:
+    """The state of the present interval.
+
+    Attributes:
+        thread: the one that runs the loop; None while nothing is recorded or replayed.
+        replays: whether reads return their recorded values. Otherwise they are recorded.
+        skips: whether a replay returns stand-ins instead of computing.
+        skipped_steps: how many further steps it is going to skip; None if it skips only an evaluation.
+    """
+
+    is_in_optimizer: Callable[[], bool]
+    thread: int | None = None
+    replays: bool = False
+    skips: bool = False
+    skipped_steps: int | None = None
+
+    @property
+    def is_in_loop(self) -> bool:
+        """Whether the caller is the script's loop, and not its model, its loader, its optimizer or Stretto."""
+        return not unrecorded.depth and self.thread == get_ident() and not self.is_in_optimizer()
+
+    @property
+    def skips_steps(self) -> bool:
+        return self.skips and self.skipped_steps is not None

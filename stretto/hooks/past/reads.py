@@ -1,0 +1,123 @@
+"""The methods by which a script reads a tensor. They record its value, or return the recorded one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import nullcontext
+from functools import partial
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+
+from ..accumulation.tracked import Tracked
+from ..shared.torch_internals import innermost_dispatch_mode, is_transforming, without_modes, without_subclasses
+from ..shared.unrecorded import unrecorded
+from .methods import intercept
+from .mode import Mode
+from .record import LOSSES, Recorder, to_tensor
+from .replay import WITH_GRADIENT, Replay
+from .stand_ins import StandIn, is_stand_in, settle
+from .verdict import TOO_LARGE, Verdict
+
+_OF_NUMBERS: Final = ("item", "__float__", "__int__", "__bool__")
+_OF_ARRAYS: Final = ("tolist", "numpy", "__array__")
+_TO_TEXT: Final = ("__format__", "__repr__")
+_OPERATORS: Final = ("__lt__", "__le__", "__gt__", "__ge__", "__iadd__", "__radd__")
+"""A script may keep its best loss or a running sum as a tensor, which it reads only after it has caught up."""
+_PLAIN: Final = (Tensor, nn.Parameter, StandIn, Tracked)
+
+
+class Reads:
+    """The replacements of these methods. ``is_weight`` tells whether a tensor has the memory of a trained one."""
+
+    def __init__(
+        self, mode: Mode, recorder: Recorder, replay: Replay, verdict: Verdict, is_weight: Callable[[Tensor], bool]
+    ) -> None:
+        self._mode = mode
+        self._recorder = recorder
+        self._replay = replay
+        self._verdict = verdict
+        self._is_weight = is_weight
+
+    def install(self) -> None:
+        for name in (*_OF_NUMBERS, *_OF_ARRAYS, *_TO_TEXT):
+            intercept(name, self._is_read, partial(self._read, name))
+        for name in _OPERATORS:
+            intercept(name, self._is_read, partial(self._operate, name))
+        # A training step may cut its batch out of an array, with thousands of indices.
+        intercept("__index__", lambda x: not torch.is_grad_enabled() and self._is_read(x), partial(self._read, "index"))
+
+    def _is_read(self, _: Tensor) -> bool:
+        return self._mode.is_in_loop and not is_transforming()
+
+    @unrecorded
+    def _read(self, name: str, original: Callable[..., Any], x: Tensor, /, *args: Any, **kwargs: Any) -> Any:
+        if name in _TO_TEXT and not _is_number(x):
+            return original(x, *args, **kwargs)
+        kind = _find_kind(name, x)
+        if self._mode.replays:
+            return original(self._recall(kind, x), *args, **kwargs)
+        try:
+            result = original(x, *args, **kwargs)
+        except Exception:  # (NumPy tries several methods in turn)
+            self._record(kind, x)
+            raise
+        self._record(kind, result if name == "item" else x)
+        return result
+
+    def _record(self, kind: str, value: object) -> None:
+        with without_subclasses(), nullcontext() if innermost_dispatch_mode() is None else without_modes():
+            self._recorder.add(kind, None if isinstance(value, Tensor) and not _is_dense(value) else value)
+
+    def _recall(self, kind: str, x: Tensor) -> Tensor:
+        """Return a tensor with the recorded value. If it can, that is ``x``, to which NumPy may go on to write."""
+        if (value := self._replay.take(kind)) is None:
+            is_data = self._mode.skips and not (is_stand_in(x) or self._is_weight(x))
+            is_loss = kind.endswith(WITH_GRADIENT) and not is_stand_in(x)
+            if not (is_data or is_loss or self._replay.has_diverged):
+                self._verdict.fail(TOO_LARGE)
+            return x
+        with without_subclasses():
+            recorded = to_tensor(value, x)
+            if recorded.shape != x.shape or recorded.dtype != x.dtype:
+                return recorded
+            if is_stand_in(x):
+                settle(x, recorded)
+        is_equal = type(x) is Tensor and x.ndim and x.is_cpu and x.equal(recorded)
+        return x if is_equal else recorded
+
+    @unrecorded
+    def _operate(self, name: str, original: Callable[..., Any], x: Tensor, other: Any, /) -> Any:
+        for operand in (other,) if name == "__iadd__" else (x, other):
+            if _is_number(operand):
+                self._follow_number(_find_kind(name, operand), operand)
+        return original(x, other)
+
+    def on_backward(self, loss: object) -> None:
+        """Call it after a backward pass. A script may collect its losses as tensors."""
+        self._follow_number(LOSSES, loss if _is_number(loss) else None)
+
+    def _follow_number(self, kind: str, x: Any) -> None:
+        """A tracked one may have no value yet. Without one, a stand-in stays a stand-in."""
+        if not self._mode.replays:
+            self._record(kind, None if type(x) is Tracked else x)
+        elif (value := self._replay.take(kind)) is not None and type(x) in (Tensor, StandIn):
+            with without_subclasses():
+                settle(x, to_tensor(value, x))
+
+
+def _is_number(x: object) -> bool:
+    with without_subclasses():
+        return isinstance(x, Tensor) and not x.ndim
+
+
+def _is_dense(x: Tensor) -> bool:
+    is_wrapper = type(x) not in _PLAIN and type(x).__torch_dispatch__ is not Tensor.__torch_dispatch__
+    return x.layout is torch.strided and not (is_wrapper or x.is_meta or x.is_nested or x.is_quantized)
+
+
+def _find_kind(name: str, x: Tensor) -> str:
+    with without_subclasses():
+        is_loss = x.requires_grad and torch.is_grad_enabled()
+        return f"{name.strip('_')} {'float' if x.is_floating_point() else 'int'}{WITH_GRADIENT * is_loss}"

@@ -1,0 +1,118 @@
+"""Records what a script reads, and packs that into pieces. ``docs/details/joined-runs.md`` has their format.
+
+An *interval* is all that the script does between two updates, or with divided epochs between two epochs. Its reads are
+listed by their kind, so that an unexpected one does not displace all others.
+"""
+
+from __future__ import annotations
+
+import base64
+import ctypes
+import json
+import zlib
+from collections import defaultdict
+from typing import Any, Final, TypeAlias
+
+import torch
+from torch import Tensor
+
+from ..leader_messages import MAX_RECORD_BYTES, RecordPiece
+from ..shared.dtypes import byte_view
+
+Interval: TypeAlias = dict[str, list[Any]]
+
+# The kinds that are no reads
+BATCH_SIZES: Final = "batch"
+LOSSES: Final = "backward"
+SAVES: Final = "save"
+IS_INCOMPLETE: Final = "incomplete"
+
+_MAX_READS: Final = 200_000
+"""Of an interval. After its last step, a script may run inference for hours."""
+_MAX_WAITING_BYTES: Final = 4 << 20
+
+
+class Recorder:
+    """The intervals since the last sync point. Their tensors stay on the device until then, so that no step waits."""
+
+    def __init__(self) -> None:
+        self._intervals: dict[int, Interval] = {}
+        self._current: Interval = {}
+        self._reads = 0
+        self._waiting_bytes = 0
+        self._packed_bytes = 0
+        self._has_evaluated = False
+
+    def add(self, kind: str, value: object) -> None:
+        """Add a number, a text or a tensor. None stands for a value that is not known."""
+        self._reads += 1
+        if self._reads > _MAX_READS:
+            self._current[IS_INCOMPLETE] = []
+        else:
+            self._current.setdefault(kind, []).append(self._copy(value) if isinstance(value, Tensor) else value)
+
+    def _copy(self, x: Tensor) -> Tensor | None:
+        if x.numel() > 1 and self._waiting_bytes + x.nbytes > _MAX_WAITING_BYTES:
+            return None
+        self._waiting_bytes += x.nbytes
+        return x.detach().clone()
+
+    def on_evaluation(self) -> None:
+        self._has_evaluated = True
+
+    def end_interval(self, position: int) -> None:
+        """The second half of the record's room is only for evaluations, by which most scripts decide."""
+        if 2 * self._packed_bytes > MAX_RECORD_BYTES and not self._has_evaluated:
+            for kind in self._current.keys() - {BATCH_SIZES, SAVES}:
+                self._current[kind] = [None] * len(self._current[kind])
+        self._intervals[position] = self._current
+        self._current = {}
+        self._reads = 0
+        self._has_evaluated = False
+
+    def count_earlier(self, piece: RecordPiece) -> None:
+        self._packed_bytes += piece.nbytes
+
+    def pack(self, global_step: int) -> RecordPiece | None:
+        """Return the intervals that have ended since the last call."""
+        intervals = self._intervals
+        if not intervals:
+            return None
+        self._intervals = {}
+        self._waiting_bytes = 0
+        encoded = _encode_tensors([x for one in intervals.values() for values in one.values() for x in values])
+        text = json.dumps(intervals, separators=(",", ":"), default=lambda x: encoded.get(id(x)))
+        piece = RecordPiece(max(intervals), global_step, (base64.b64encode(zlib.compress(text.encode())).decode(),))
+        self._packed_bytes += piece.nbytes
+        return piece
+
+
+def unpack(text: str) -> dict[int, Interval]:
+    intervals = json.loads(zlib.decompress(base64.b64decode(text))) if text else {}
+    return {int(position): interval for position, interval in intervals.items()}
+
+
+def _encode_tensors(values: list[Any]) -> dict[int, Any]:
+    """Return the JSON of each tensor, by its ``id``. All single numbers of one type leave their device together."""
+    encoded: dict[int, Any] = {}
+    numbers = defaultdict[object, list[Tensor]](list)
+    for x in (value for value in values if isinstance(value, Tensor)):
+        if x.ndim or x.is_complex():
+            raw = byte_view(x).cpu()
+            data = base64.b64encode(ctypes.string_at(raw.data_ptr(), len(raw))).decode()
+            encoded[id(x)] = [str(x.dtype).removeprefix("torch."), list(x.shape), data]
+        else:
+            numbers[x.device, x.dtype].append(x)
+    for alike in numbers.values():
+        encoded.update(zip(map(id, alike), torch.stack(alike).tolist(), strict=True))
+    return encoded
+
+
+def to_tensor(value: Any, like: Tensor) -> Tensor:
+    """Return a recorded value on the CPU. A single number gets the form of the tensor that the script reads."""
+    if not isinstance(value, list):
+        return torch.full([1] * like.ndim, value, dtype=like.dtype, device="cpu")
+    name, shape, data = value
+    if not data:
+        return torch.empty(shape, dtype=getattr(torch, name), device="cpu")
+    return torch.frombuffer(bytearray(base64.b64decode(data)), dtype=getattr(torch, name)).view(shape)

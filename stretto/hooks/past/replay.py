@@ -1,0 +1,64 @@
+"""Hands out the recorded values in their order, and notices a script that reads others."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any, Final
+
+from ..leader_messages import RecordPiece
+from .record import BATCH_SIZES, IS_INCOMPLETE, LOSSES, SAVES, Interval, unpack
+from .verdict import OTHER_READS, TOO_LARGE, Verdict
+
+WITH_GRADIENT: Final = " with gradient"
+"""Ends the kind of a training loss. A script may print that by its clock, and gets its value from ``backward()``."""
+
+
+class Replay:
+    """The pieces that the script has yet to go through.
+
+    Attributes:
+        has_diverged: whether the script has left the record in the present interval.
+    """
+
+    def __init__(self, verdict: Verdict) -> None:
+        self._verdict = verdict
+        self._pieces = deque[tuple[int, str]]()
+        self._unpacked: dict[int, Interval] = {}
+        self._unpacked_until = -1
+        self._values: dict[str, deque[Any]] = {}
+        self.has_diverged = False
+
+    def add(self, piece: RecordPiece, rank: int) -> None:
+        self._pieces.append((piece.last, piece.ranks[rank] if rank < len(piece.ranks) else ""))
+
+    def find(self, position: int) -> Interval | None:
+        """Return the present interval, or a later one."""
+        while self._pieces and self._unpacked_until < position:
+            self._unpacked_until, text = self._pieces.popleft()
+            self._unpacked |= unpack(text)
+        return self._unpacked.get(position)
+
+    def begin_interval(self, position: int) -> bool:
+        """Return whether the record has it."""
+        interval = self.find(position)
+        self._values = {kind: deque(values) for kind, values in (interval or {}).items()}
+        self.has_diverged = False
+        return interval is not None
+
+    def take(self, kind: str) -> Any:
+        """Return the next value of this kind; None if there is none, or if it was not recorded."""
+        if values := self._values.get(kind):
+            return values.popleft()
+        if _must_match(kind):
+            self.has_diverged = True
+            self._verdict.fail(TOO_LARGE if IS_INCOMPLETE in self._values else OTHER_READS)
+        return None
+
+    def end_interval(self, position: int) -> None:
+        if any(values and _must_match(kind) for kind, values in self._values.items()):
+            self._verdict.fail(OTHER_READS)
+        self._unpacked.pop(position, None)
+
+
+def _must_match(kind: str) -> bool:
+    return kind not in (BATCH_SIZES, LOSSES, SAVES) and not kind.endswith(WITH_GRADIENT)

@@ -1,0 +1,165 @@
+"""Skips the computations of a replaying script, and follows their stand-ins through whatever it does with them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import nullcontext
+from threading import get_ident
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+
+from ..accumulation.calls import Call, asks_for_shape, find_target, ignores_values, name_of, selects_by_mask
+from ..accumulation.examples import can_imitate, is_plain
+from ..accumulation.module_state import read_effects
+from ..accumulation.nested import leaves, map_leaves
+from ..data import RankData
+from ..data.optional_numpy import HAS_NUMPY, np
+from ..data.random_streams import describe_generators, keeping_generators
+from ..shared.reasons import Cause, because
+from ..shared.torch_internals import has_hooks, without_subclasses
+from ..shared.unrecorded import unrecorded
+from .mode import Mode
+from .replay import Replay
+from .stand_ins import SMALL, Imitation, connect, mark, unmark
+from .verdict import KEPT_TENSOR, UNSEEN_READ, Verdict
+
+_UNRECORDED_READS: Final = {"equal", "allclose", "is_nonzero", "item", "tolist", "numpy", "__index__", "__dlpack__"}
+_OVERWRITING: Final = ("zero_", "fill_", "copy_")
+_PYTHON_RESULTS: Final = (float, *((np.ndarray, np.floating) if HAS_NUMPY else ()))
+_HAS_WRONG_SHAPE: Final = "_stretto_has_wrong_shape"
+_ATTEMPTS: Final = 3
+"""The first calls of a module may fill its caches."""
+_MOST_DIMENSIONS: Final = 5
+
+
+class Skipping:
+    """The calls that were seen to do nothing but return their results."""
+
+    def __init__(self, mode: Mode, data: RankData, replay: Replay, verdict: Verdict) -> None:
+        self._mode = mode
+        self._streams = data.streams
+        self._training = data.controller.training
+        self._replay = replay
+        self._verdict = verdict
+        self._imitations: dict[int, Imitation] = {}
+        self._attempts: dict[int, int] = {}
+
+    def forget(self) -> None:
+        self._imitations = {}
+        self._attempts = {}
+
+    def on_module(self, run: Callable[..., Any], module: nn.Module, args: Any, kwargs: Any) -> Any:
+        """Return stand-ins for the results of a module with parameters."""
+        stand_ins = unmark((args, kwargs))
+        try:
+            result = self._skip(Call(run, args, kwargs, module))
+        finally:
+            mark(stand_ins)
+        if any(isinstance(x, _PYTHON_RESULTS) for x in leaves(result)):
+            self._verdict.fail(UNSEEN_READ.format(type(module).__name__))
+        return mark(result)
+
+    def on_function(self, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        """Make or skip a call that has a stand-in among its arguments."""
+        name = name_of(function)
+        if name == "backward" or not (stand_ins := unmark((args, kwargs))):
+            with without_subclasses():
+                return function(*args, **kwargs)
+        if name in _OVERWRITING and len(stand_ins) == 1 and stand_ins[0] is args[0]:
+            _give_memory(stand_ins)
+            return function(*args, **kwargs)
+        uses_values = not ignores_values(name, args, stand_ins)
+        if uses_values and not self._mode.replays:
+            self._on_late_use(stand_ins)
+            return function(*args, **kwargs)
+        has_wrong_shape = any(_HAS_WRONG_SHAPE in vars(x) for x in stand_ins)
+        if self._mode.is_in_loop and (name in _UNRECORDED_READS or (has_wrong_shape and asks_for_shape(name))):
+            self._verdict.fail(UNSEEN_READ.format(f"Tensor.{name}"))
+        try:
+            if not uses_values:
+                return function(*args, **kwargs)
+            result = self._derive(function, args, kwargs, stand_ins)
+            has_wrong_shape |= name != "where" and selects_by_mask(name, stand_ins)
+            if has_wrong_shape and type(result) is Tensor and result.ndim:
+                vars(result)[_HAS_WRONG_SHAPE] = True
+            mark(find_target(name, args, kwargs))
+            return mark(result)
+        finally:
+            mark(stand_ins)
+
+    def _on_late_use(self, stand_ins: list[Tensor]) -> None:
+        _give_memory(stand_ins)
+        self._verdict.fail(KEPT_TENSOR)
+        if torch.is_grad_enabled() and any(x.ndim > 1 for x in stand_ins):  # It may train on them.
+            self._training.note_deviation(because(Cause.LACKS_STATE, "the tensors that it keeps between its steps"))
+
+    def _derive(self, function: Callable[..., Any], args: Any, kwargs: Any, stand_ins: list[Tensor]) -> Any:
+        if function is torch.autograd.grad:  # Its graph does not reach the parameters.
+            return tuple(connect(torch.zeros_like(x), [x]) for x in args[1])
+        if not self._mode.skips or self._mode.thread != get_ident():
+            _give_memory(stand_ins)
+            return function(*args, **kwargs)
+        is_small = all(x.numel() <= SMALL for x in leaves((args, kwargs)) if isinstance(x, Tensor))
+        if is_small or name_of(function) in ("requires_grad_", "retain_grad", "__set__", "grad"):
+            return function(*args, **kwargs)
+        call = Call(function, args, kwargs)
+        if call.target is None:
+            return self._skip(call)
+        if call.name in ("squeeze_", "unsqueeze_", "transpose_", "t_", "detach_"):
+            return call.make()
+        return None if call.name == "__setitem__" else call.target
+
+    # One call
+
+    def _skip(self, call: Call) -> Any:
+        """Imitate the call, or else make it and learn from it."""
+        dimensions = [x for x in call.leaves if type(x) is int and abs(x) < _MOST_DIMENSIONS]
+        key = hash((call.find_signature(), *dimensions))
+        sizes = call.find_sizes()
+        inputs = [x for x in call.other_tensors if x.requires_grad and not isinstance(x, nn.Parameter)]
+        known = self._imitations.get(key)
+        may_imitate = sizes is not None and not self._replay.has_diverged  # (a loop may wait for a certain output)
+        if known is not None and may_imitate and (result := known.make(sizes or [], inputs)) is not None:
+            return result
+        if call.module is not None and any(map(has_hooks, call.module.modules())):
+            return map_leaves(lambda x: x.clone() if is_plain(x) else x, self._make(call))
+        is_watched = known is None and self._attempts.get(key, 0) < _ATTEMPTS
+        before = self._read_effects(call) if is_watched else None
+        result = self._make(call)
+        if is_watched:
+            self._attempts[key] = self._attempts.get(key, 0) + 1
+        if sizes is not None and can_imitate(result):
+            if known is not None:
+                known.learn(sizes, result)
+            elif is_watched and before == self._read_effects(call):
+                self._imitations[key] = Imitation(sizes, result)
+        return map_leaves(lambda x: _disconnect(x, inputs), result)
+
+    def _make(self, call: Call) -> Any:
+        """Shared micro-batches have generators of their own, so the script's must not advance."""
+        _give_memory(call.other_tensors)
+        with keeping_generators() if call.has_gradients and self._streams.keeps_all else nullcontext():
+            return call.make()
+
+    @unrecorded
+    def _read_effects(self, call: Call) -> object:
+        """Random numbers count if the script's later batches depend on them."""
+        draws_count = (self._streams.keeps_all or self._streams.keeps_orders) and not call.has_gradients
+        return call.module is not None and read_effects(call), draws_count and describe_generators()
+
+
+def _disconnect(x: Any, inputs: list[Tensor]) -> Any:
+    """Return a copy without its graph. A model may keep the very tensor that it returns."""
+    if not is_plain(x):
+        return x
+    return connect(x.detach().clone(), inputs) if x.requires_grad else x.clone()
+
+
+def _give_memory(tensors: list[Tensor]) -> None:
+    """A large stand-in repeats one element, so nothing can be written to it."""
+    for x in tensors:
+        if is_plain(x) and x.numel() > SMALL and not any(x.stride()):
+            with torch.inference_mode(x.is_inference()):
+                x.data = x.detach().contiguous()

@@ -1,0 +1,129 @@
+"""A loop without resume code gets its past back after a restart, or says that it has not."""
+
+import re
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import deciding_scripts
+import pytest
+import torch
+from support import forked
+from test_generated_trainings import CLAIM, SEEDS
+from test_joined_runs import join as join
+
+pytestmark = [pytest.mark.network, pytest.mark.slow]
+FILE = deciding_scripts.__file__
+WARNING = "may have a wrong best model or history"
+OUTPUT = "--output=out-{machine}"
+
+
+@pytest.fixture
+def restart(join):
+    def run(*options, seed=0, **changes):
+        training = replace(deciding_scripts.draw(seed), **changes)
+        print(training)
+        if training.loop == "accelerate":
+            pytest.importorskip("accelerate")
+        ended = join(str(seed), *(options or [OUTPUT]), file=FILE, **changes)
+        assert ended.code == 0 and len(list(Path().glob("died-*"))) == len(training.victims)
+        return ended
+
+    return run
+
+
+def train_alone(seed=0, **changes):
+    words = [sys.executable, FILE, str(seed), "alone", *(f"{name}={x!r}" for name, x in changes.items())]
+    assert forked.ForkedPopen(words).wait() == 0
+    return torch.load("alone.pt")
+
+
+def read_log(machine):
+    lines = [line.split() for line in Path(f"log-{machine}").read_text().splitlines()]
+    log = {int(epoch): tuple(map(float, numbers)) for epoch, *numbers in lines}
+    assert len(log) == len(lines), "no epoch is logged twice"
+    return log
+
+
+def assert_has_past(ended):
+    """Each script ends with the history that the scripts have logged when they were there."""
+    logs = [read_log(0), read_log(1)]
+    for machine, log in enumerate(logs):
+        saved = ended.saved(machine)
+        evaluations = [entry[1:] for _, entry in sorted((logs[0] | logs[1]).items())]
+        assert [entry[1:] for entry in saved["history"]] == evaluations
+        assert saved["history"][1][0] == pytest.approx(log[1][0], rel=1e-5)
+    assert ended.has_one_model() and ended.saved(0)["best"] == ended.saved(1)["best"]
+    assert WARNING not in ended.said and "could not get" not in ended.said
+
+
+def assert_trains_as_alone(ended, alone):
+    """With slices or Accelerate, a step in which a script fails lacks its part."""
+    joined = ended.saved(0)
+    assert [rate for *_, rate in joined["history"]] == [rate for *_, rate in alone["history"]]
+    for name in ("weights", "last"):
+        torch.testing.assert_close(joined[name], alone[name], rtol=0, atol=1e-3 if CLAIM in ended.said else 0.3)
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_loop_that_restarts_decides_as_it_does_alone(restart, seed):
+    ended = restart(seed=seed)
+    assert_has_past(ended)
+    assert_trains_as_alone(ended, train_alone(seed))
+    training = deciding_scripts.draw(seed)
+    assert CLAIM in ended.said or training.accumulate == 1 or training.loop == "accelerate"
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("changes", [{"accumulate": 1}, {}, {"loop": "accelerate", "accumulate": 4}], ids=str)
+def test_a_restarted_loop_neither_computes_nor_loads_nor_prints_its_finished_steps(restart, changes):
+    ended = restart(victims=(1,), failure_at=80, **changes)
+    assert_has_past(ended)
+    saved = ended.saved(1)
+    assert not set(range(30, 75)) & {*saved["computed"], *saved["loaded"]}
+    assert ended.said.count("epoch 3 ends") == 2 and ".before-restart" not in ended.said
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    "changes", [{"twist": "batch norm"}, {"twist": "dropout", "order": "no loader"}, {"twist": "compiled"}], ids=str
+)
+def test_a_replay_keeps_statistics_and_random_numbers(restart, changes):
+    ended = restart(**changes)
+    assert_has_past(ended)
+    assert CLAIM in ended.said
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    ("changes", "cause"),
+    [
+        ({"keeps": "copy"}, "has copied or averaged weights"),
+        ({"twist": "other reads"}, "reads other tensors"),
+        ({"twist": "large read"}, "was not recorded"),
+        ({"twist": "kept tensors", "accumulate": 1}, "uses a tensor from the steps"),
+    ],
+    ids=str,
+)
+def test_a_script_that_cannot_get_its_past_says_so_and_the_run_makes_no_claim(restart, changes, cause):
+    said = restart(**changes).said
+    assert cause in said and f"that script {WARNING}" in said and CLAIM not in said
+
+
+def test_a_script_that_lacks_its_best_file_leaves_the_result_to_one_that_has_it(restart):
+    said = restart("--divide=auto").said
+    assert "'out-1/best.pt' is not what the run has saved" in said
+    assert "the result is that of machine 0" in said and f"that script {WARNING}" not in said
+
+
+def test_with_divided_epochs_a_restarted_loop_gets_its_evaluations(restart):
+    ended = restart("--divide=epochs", twist="epochs", victims=(1,), steps_per_epoch=16, best_epoch=1)
+    assert WARNING not in ended.said
+    before, after = (re.findall(r"1\| epoch (\d+) ends; (.*)", part) for part in ended.said.split("restarted (1st"))
+    assert int(after[0][0]) > 1 and {best for _, best in after} == {dict(before)["1"]}
+
+
+@pytest.mark.proof
+def test_a_script_that_exits_while_it_replays_is_heard(restart):
+    assert "the disk is full" in restart(twist="fails again", victims=(1,)).said
