@@ -40,6 +40,7 @@ from .shared.import_watch import when_imported
 from .shared.launcher_pipe import warn_for_all
 from .shared.torch_internals import never_compiled
 from .shared.unrecorded import unrecorded
+from .takeover.whole_batch import WholeBatch
 
 
 def install() -> None:
@@ -80,6 +81,7 @@ def install() -> None:
     _call_after(Optimizer, loss_check.on_optimizer, ["__init__"])
     accumulation = AccumulatingLoop(rank, data, settings, _say)
     accumulation.install()
+    WholeBatch(rank, data, loss_check).install()
     _follow_scalers(rank)
     _follow_clipping(rank)
     plateaus = PlateauMetrics(data.controller, rank.leader, lambda: data.recipe.ranks)

@@ -93,7 +93,7 @@ def test_a_training_is_that_of_the_script_alone_or_says_what_differs(compare, se
 def test_a_loop_without_accumulation_keeps_its_training_by_default(compare, seed):
     both = compare("--divide=auto", seed=seed, **generated_scripts.draw_sliced(seed))
     assert "by slicing" in both.said and "may change this training" not in both.said
-    if both.training.failure and WARNING in both.said:  # A few steps lack a slice.
+    if both.training.failure and both.training.loop == "lightning" and WARNING in both.said:  # Steps lack a slice.
         assert CLAIM not in both.said
         if both.training.precision != "scaled":  # (that slice may be the one that overflows)
             assert (both.joined["update"] - both.alone["update"]).norm() <= 0.3 * both.alone["update"].norm()

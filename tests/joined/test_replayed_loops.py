@@ -58,7 +58,7 @@ def assert_has_past(ended):
 
 
 def assert_trains_as_alone(ended, alone):
-    """With slices or Accelerate, a step in which a script fails lacks its part."""
+    """Where Accelerate accumulates, a step in which a script fails lacks its part."""
     joined = ended.saved(0)
     assert [rate for *_, rate in joined["history"]] == [rate for *_, rate in alone["history"]]
     for name in ("weights", "last"):
@@ -72,7 +72,7 @@ def test_a_loop_that_restarts_decides_as_it_does_alone(restart, seed):
     assert_has_past(ended)
     assert_trains_as_alone(ended, train_alone(seed))
     training = deciding_scripts.draw(seed)
-    assert CLAIM in ended.said or training.accumulate == 1 or training.loop == "accelerate"
+    assert CLAIM in ended.said or (training.accumulate > 1 and training.loop == "accelerate")
 
 
 @pytest.mark.sampled(1)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from itertools import count
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -67,6 +68,18 @@ def find_target(name: str, args: Any, kwargs: Any) -> Any:
 
 def has_parameters(module: nn.Module) -> bool:
     return next(nn.Module.parameters(module), None) is not None
+
+
+@contextmanager
+def same_modes(has_gradients: bool, autocast: Mapping[str, torch.dtype | None]) -> Iterator[None]:
+    """Inside, gradients and autocast are as they were for a :class:`Call`."""
+    with ExitStack() as modes:
+        modes.enter_context(torch.inference_mode(False))
+        modes.enter_context(torch.set_grad_enabled(has_gradients))
+        for kind, dtype in autocast.items():
+            if dtype is not None or torch.is_autocast_enabled(kind):
+                modes.enter_context(torch.autocast(kind, dtype, enabled=dtype is not None))
+        yield
 
 
 class Call:

@@ -134,7 +134,7 @@ class AccumulatingLoop:
             return False, afterward
         self._passes_in_step += 1
         is_shared = self._is_in_charge and not (self._rank.is_in_optimizer or self._forwards.is_inspected)
-        if is_shared and _is_ordinary(*args, **kwargs):
+        if is_shared and is_ordinary(*args, **kwargs):
             return afterward.enter_context(self._shared_pass(args[0])), afterward
         self._close_sum()
         self._sums.append(1)
@@ -201,7 +201,7 @@ class AccumulatingLoop:
                 current.close(self._backward)
 
 
-def _is_ordinary(
+def is_ordinary(
     loss: Any = None,
     /,
     grad_tensors: Any = None,

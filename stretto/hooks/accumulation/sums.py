@@ -101,14 +101,14 @@ class OpenSum:
 def _take_gradients(parameters: list[Tensor]) -> list[tuple[Tensor, Tensor]]:
     """Remove and return what an earlier sum has left. All machines have that, so it must not be summed again."""
     held = [(p, p.grad) for p in parameters if p.grad is not None]
-    if not held or _are_zero([gradient for _, gradient in held]):
+    if not held or are_zero([gradient for _, gradient in held]):
         return []
     for p, _ in held:
         p.grad = None
     return [(p, gradient.clone()) for p, gradient in held]  # (DDP may reuse their memory)
 
 
-def _are_zero(gradients: list[Tensor]) -> bool:
+def are_zero(gradients: list[Tensor]) -> bool:
     if any(x.is_sparse or x.is_complex() or x.dtype == torch.float64 for x in gradients):
         return False
     return not torch.stack([x.to(gradients[0].device) for x in norm_all(gradients, torch.float32)]).any()

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from contextlib import ExitStack
 from weakref import ref
 
-import torch
 from torch import Tensor, nn
 
 from ..shared.errors import UsageError
 from ..shared.torch_internals import count_writes, swap_contents
-from .calls import Call, has_parameters
+from .calls import Call, has_parameters, same_modes
 from .examples import TensorExample
 from .nested import leaves, map_leaves
 from .randomness import drawing_from
@@ -29,7 +27,7 @@ class Entry:
         self._arguments = map_leaves(lambda x: slot_of(x) if type(x) is Tracked else x, call.arguments)
         self._writes = [(x, count_writes(x)) for x in call.other_tensors]
         self._was_training = call.module is not None and call.module.training
-        self._module = _refer_to(call.module)
+        self._module = refer_to(call.module)
         self.is_module = call.module is not None
         self.lineage = lineage
         self.generator_state = generator_state
@@ -54,12 +52,7 @@ class Entry:
                 "read it first"
             )
         args = (self._module(), *args) if self.is_module else args
-        with drawing_from(self.generator_state), ExitStack() as modes:
-            modes.enter_context(torch.inference_mode(False))
-            modes.enter_context(torch.set_grad_enabled(self._has_gradients))
-            for kind, dtype in self._autocast.items():
-                if dtype is not None or torch.is_autocast_enabled(kind):
-                    modes.enter_context(torch.autocast(kind, dtype, enabled=dtype is not None))
+        with drawing_from(self.generator_state), same_modes(self._has_gradients, self._autocast):
             result = self._function(*args, **kwargs)
             if self.is_in_place:
                 return
@@ -73,7 +66,7 @@ class Entry:
         values.update(zip(self.outputs, tensors, strict=True))
 
 
-def _refer_to(module: nn.Module | None) -> Callable[[], nn.Module | None]:
+def refer_to(module: nn.Module | None) -> Callable[[], nn.Module | None]:
     """``del model`` must free its memory. A criterion may exist only for its call."""
     return ref(module) if module is not None and has_parameters(module) else lambda: module
 

@@ -161,6 +161,7 @@ class Loaders:
             unknown_sampler=_unknown_name(layers[-1]),
             restored=getattr(loader, "next_iter_state", None) is not None,
             may_be_shortened=not _is_stateful(loader) and _is_ordered(loader),
+            find_loader=weakref.ref(loader),
         )
 
     def iterate(self, loader: DataLoader[Any], make_iterator: Callable[[], Any]) -> Iterator[Any]:

@@ -95,6 +95,8 @@ class Order:
     """With shared steps, this machine's part of each batch that the loader has read."""
     sizes: list[int] = field(default_factory=list)
     """The number of indices in each of these parts."""
+    wholes: dict[int, Any] = field(default_factory=dict)
+    """The indices of the latest batches that were cut, by their numbers."""
     withheld: list[Any] | None = None
     """What other machines get instead of this one, until the pass shows that it trains."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from threading import get_ident
-from typing import Final
+from typing import Any, Final
 
 import torch
 
@@ -77,6 +77,7 @@ class Pass:
     drawn_at_first_step: int = 0
     drawn_at_last_step: int = 0
     thread: int = 0
+    find_loader: Callable[[], Any] = field(default=lambda: None)
     contents: list[str] = field(default_factory=list)
 
     @property

@@ -331,11 +331,16 @@ def _set_states(python: Any, numpy: Any) -> None:
         np.random.mtrand.set_bit_generator(numpy)
 
 
+def list_generator_owners() -> list[Any]:
+    """Return the modules of PyTorch whose ``get_rng_state()`` matters to this process."""
+    kind = accelerator_in_use()
+    return [torch, torch.get_device_module(kind)] if kind else [torch]
+
+
 def describe_generators() -> object:
     """Return a value that changes whenever a global generator is used."""
-    modules = [torch, *map(torch.get_device_module, filter(None, [accelerator_in_use()]))]
     of_numpy = HAS_NUMPY and copy.deepcopy(np.random.mtrand.get_bit_generator()).random_raw()
-    return random.getstate(), of_numpy, [Tensor.tolist(module.get_rng_state()) for module in modules]
+    return random.getstate(), of_numpy, [Tensor.tolist(owner.get_rng_state()) for owner in list_generator_owners()]
 
 
 def keeping_generators() -> AbstractContextManager[None]:

@@ -23,13 +23,16 @@ from .checks.choices import ChoiceChecks
 from .checks.collators import SlicedCollators
 from .checks.comparisons import Comparisons
 from .checks.notes import Notes
+from .checks.probes import has_position
 from .checks.resumes import ResumeChecks
+from .lazy_batches import can_defer
 from .lazy_loading import LazyLoading
 from .loaders import Loaders
 from .passes import DataProgress, Pass, Place
-from .random_streams import RandomStreams, is_pool_worker, seed_process
+from .random_streams import CommonState, RandomStreams, is_pool_worker, seed_process
 from .shards import Seat
 from .shuffle_state import ShuffleState
+from .single_batch import load_batch
 from .slices import Slices
 from .sources import Source, Sources
 from .turns import Turns
@@ -149,6 +152,15 @@ class RankData:
     def watch_batches(self, callback: Callable[[Pass, object], None]) -> None:
         """Show it each batch before the script gets that."""
         self._progress.batch_watchers.append(callback)
+
+    def load_whole_batch(self, current: Pass) -> Any:
+        """Return the batch from which the latest one of this pass was cut; None if only its loader can make that."""
+        loader = current.find_loader()
+        if loader is None or not can_defer(loader) or has_position(loader.dataset):
+            return None
+        indices = current.order.wholes[current.discarded + current.drawn - 1]
+        with CommonState(self.streams, derive_seed(self._seed, self.controller.counter.current_step)):
+            return load_batch(loader, indices, loader.collate_fn, in_worker=loader.num_workers > 0)
 
     def name_training(self, loader: object) -> None:
         if isinstance(loader, DataLoader):

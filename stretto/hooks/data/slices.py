@@ -136,6 +136,8 @@ class Slices:
         step = self._controller.counter.current_step + ahead
         part = self._controller.orders.assignment_for(step, recipe.micro_batches)
         own = self._controller.division.cut(part, len(batch), size, number)
+        order.wholes[len(order.slices)] = batch
+        order.wholes.pop(len(order.slices) - _UNDER_WAY, None)
         order.slices.append(len(own) / len(batch))
         if not own and (sizes := self.find_recorded_sizes(step)):
             own = range(sizes[number % self._batches_per_step % len(sizes)])

@@ -80,6 +80,10 @@ class LossCheck:
             self._findings.is_complete = True
         self._publish()
 
+    @property
+    def is_watching(self) -> bool:
+        return self._watcher.is_watching
+
     @contextmanager
     def paused(self) -> Iterator[None]:
         """Inside, the script computes nothing. A test that is due goes on afterward."""

@@ -104,11 +104,8 @@ class StepCalls:
     def _skip_backward(self, tensors: Any, args: Any, kwargs: Any) -> None:
         """The graph ends at the stand-ins. The parameters get earlier gradients, since a script may look at them."""
         self._rank.skip_backward()
-        self._rank.backward.depth += 1  # (checkpointing nests further passes)
-        try:
+        with self._rank.backward.unobserved():
             _BACKWARD(tensors, *args, **kwargs)
-        finally:
-            self._rank.backward.depth -= 1
         for p, gradient in self._gradients.items():
             if p.grad is None and p.requires_grad:
                 p.grad = gradient

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from torch import Tensor
@@ -30,6 +32,15 @@ class BackwardPasses:
     def unscale(self, output: object) -> object:
         """Return what a backward pass begins with, as it was before a ``GradScaler`` multiplied it."""
         return output if self._unscaled is None else self._unscaled
+
+    @contextmanager
+    def unobserved(self) -> Iterator[None]:
+        """Surround a backward pass that bypasses the hooks, so that they ignore its nested ones."""
+        self.depth += 1
+        try:
+            yield
+        finally:
+            self.depth -= 1
 
     def count_pass(self) -> None:
         self._since_step += 1

@@ -73,6 +73,7 @@ class GradientExchange:
         self._lap_seconds = 0.0
         self._lap_begun = clock.now()
         self._withheld: list[tuple[Tensor, Tensor | None]] = []
+        self.compute_whole_batch: Callable[[], bool] = lambda: False
 
     @property
     def has_gradients(self) -> bool:
@@ -139,15 +140,19 @@ class GradientExchange:
             factor = controller.finish_locally()
             self._multiply(factor)
             return loss * factor
-        can_recompute = compute is not None and self._data.slices.latest is None
+        is_sliced = self._data.slices.latest is not None
+        can_recompute = is_sliced if controller.work.plan is None else compute is not None and not is_sliced
         while True:
             with controller.interruptible():
                 contribution = controller.contribute(can_recompute=can_recompute)
                 answer = self._all_reduce(contribution, float(loss), inputs)
                 self._multiply(controller.on_reduced(contribution, answer))
-            if compute is None or not answer.recompute:
+            if not answer.recompute:
                 return answer.loss if answer.is_reduced else loss * contribution.mean_factor
-            loss = loss + compute(answer.recompute)
+            if compute is not None:
+                loss = loss + compute(answer.recompute)
+            elif self.compute_whole_batch():
+                controller.work.take_whole_batch()
 
     def _all_reduce(self, contribution: Contribution, loss: float, inputs: tuple[float, ...]) -> Proceed:
         connection = self._connect()
@@ -195,7 +200,8 @@ class GradientExchange:
         work = self._controller.work
         groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
         return {
-            "is_whole": (self._data.slices.latest if work.plan is None else work.sliced) is None,
+            "is_whole": work.has_whole_batch
+            or (self._data.slices.latest if work.plan is None else work.sliced) is None,
             "rates": tuple(float(group.get("lr") or 0) for group in groups),
             "factors": work.factors,
         }

@@ -139,6 +139,14 @@ def innermost_dispatch_mode() -> object:
     return _python_dispatch._get_current_dispatch_mode()
 
 
+def remove_function_mode(mode: object) -> None:
+    """Leave a ``TorchFunctionMode``, even if the script has entered others since."""
+    modes = [torch._C._pop_torch_function_stack() for _ in range(torch._C._len_torch_function_stack())]
+    for other in reversed(modes):
+        if other is not mode:
+            torch._C._push_on_torch_function_stack(other)
+
+
 @contextmanager
 def without_modes() -> Iterator[None]:
     """Inside, no mode and no ``__torch_function__`` sees this thread's operations."""

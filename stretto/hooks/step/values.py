@@ -45,7 +45,7 @@ class Contribution:
         fraction: how much of the step's samples it covers.
         tokens: how many it covers, if the loss is a mean over tokens of which the rank knows only its own.
         micro_batches, count: the indices of those that it covers, of this many. Empty without an adapter.
-        can_recompute: whether it could also compute any other micro-batch.
+        can_recompute: whether it could also compute any other micro-batch, or without a plan may try its whole batch.
         checks: the machines whose doubtful micro-batches it includes.
     """
 

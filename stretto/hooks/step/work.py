@@ -18,6 +18,7 @@ class StepWork:
     Attributes:
         plan: None unless an adapter has begun the step.
         sliced: the fraction of its micro-batch in progress that the loader has cut out.
+        has_whole_batch: whether a plain loop's gradients were replaced by those of all slices.
         tokens: None if the work counts by its samples.
         factors: those of its latest loss, as :class:`~stretto.hooks.gradient_messages.Gradients` has them.
     """
@@ -36,6 +37,7 @@ class StepWork:
         self._checked: tuple[int, ...] = ()
         self._loss_scale = 1.0
         self._weight = 1.0
+        self.has_whole_batch = False
         self.tokens: TokenCount | None = None
         self.factors: tuple[float | None, ...] = ()
 
@@ -70,6 +72,9 @@ class StepWork:
         self.tokens = None if count is None else TokenCount(count, count)
         if self.plan is not None and not self._all_reduce.count_turns(self._counter.current_step):
             self.begin_micro_batch(self.sliced)
+
+    def take_whole_batch(self) -> None:
+        self.has_whole_batch = True
 
     def note_factors(self, factors: tuple[float | None, ...]) -> None:
         self.factors = factors
@@ -148,8 +153,10 @@ class StepWork:
         step = self._counter.current_step
         weighting = self._training.division.weigh(self._own_part)
         contribution = Contribution(step, self._all_reduce.count_turns(step), *weighting)
+        if self.has_whole_batch:
+            return replace(contribution, weight=1.0, fraction=1.0, tokens=None)
         if self.plan is None:
-            return contribution
+            return replace(contribution, can_recompute=can_recompute and not (self._recomputed or contribution.turn))
         return replace(
             contribution,
             weight=contribution.weight * (self._weight if self.tokens is None else 1.0) if self._covered else 0.0,
@@ -167,6 +174,7 @@ class StepWork:
 
     def on_reduced(self, offered: Contribution) -> None:
         """Prepare for a further backward pass. It adds to a result that all machines have, which must count once."""
+        self.has_whole_batch = False
         if self.plan is not None and offered.fraction:
             self._loss_scale = self._loss_scale * self._weight / offered.fraction
             self._weight = offered.fraction

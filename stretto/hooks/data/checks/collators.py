@@ -12,6 +12,7 @@ import torch
 from torch.utils.data import DataLoader, default_collate, default_convert
 
 from ..random_streams import CommonState, RandomStreams
+from ..single_batch import load_batch
 from ..sources import Source
 from .probes import has_position, list_fields, seed_globally
 
@@ -20,7 +21,6 @@ _SAMPLES: Final = 4
 _KEPT: Final = 2
 _SEEDS: Final = 32
 """Mixup may leave most batches alone."""
-_TIMEOUT_SECONDS: Final = 120
 _Test: TypeAlias = Callable[[Callable[[Any], Any], Any], bool]
 
 
@@ -72,19 +72,8 @@ def _find_mixing(loader: DataLoader[Any], streams: RandomStreams) -> str:
 
 def _run_in_worker(test: _Test, loader: DataLoader[Any], indices: list[int], streams: RandomStreams) -> bool:
     """A worker makes each test, so the script's own collator keeps its state."""
-    is_batched = loader.batch_sampler is not None
-    sampling: dict[str, Any] = {"batch_sampler": [indices]} if is_batched else {"sampler": [0], "batch_size": None}
     with CommonState(streams, 0):
-        (result,) = DataLoader(
-            loader.dataset,
-            collate_fn=partial(test, loader.collate_fn),
-            num_workers=1,
-            worker_init_fn=loader.worker_init_fn if loader.num_workers else None,
-            multiprocessing_context=loader.multiprocessing_context if loader.num_workers else "fork",
-            timeout=_TIMEOUT_SECONDS,
-            **sampling,
-        )
-    return bool(result)
+        return bool(load_batch(loader, indices, partial(test, loader.collate_fn), in_worker=True))
 
 
 def _collate(collate: Callable[[Any], Any], samples: Any, seed: int) -> dict[str, Any]:

@@ -1,0 +1,137 @@
+"""Decides when the forward pass is recorded, checks it, and replaces a slice's gradients with those of its batch."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from threading import get_ident
+from typing import Any, Final, NamedTuple
+
+import torch
+from torch import Tensor
+
+from ..accumulation.loop import is_ordinary
+from ..accumulation.sums import are_zero
+from ..data import RankData
+from ..data.passes import Pass
+from ..data.random_streams import keeping_generators, list_generator_owners
+from ..frameworks.patching import replace
+from ..loss.check import LossCheck
+from ..loss.weighing import has_several_ranks
+from ..script.gradients import parameters_of
+from ..script.rank import Rank
+from ..shared.torch_internals import never_compiled, without_modes
+from .forward_pass import ForwardPass, list_tensors
+from .recording import Recording
+
+_BACKWARD: Final = torch.autograd.backward
+"""PyTorch's own, without the hooks that weigh a slice."""
+_ROUNDING: Final = 1e-6
+
+
+class _Slice(NamedTuple):
+    """The script's latest batch, and the states that the generators had when it got that."""
+
+    of_pass: Pass
+    tensors: list[Tensor]
+    generators: list[Tensor]
+
+
+class WholeBatch:
+    """The recorded forward pass of a loop with one rank, whose steps each have one batch and one backward pass."""
+
+    def __init__(self, rank: Rank, data: RankData, loss_check: LossCheck) -> None:
+        self._rank = rank
+        self._data = data
+        self._controller = data.controller
+        self._loss_check = loss_check
+        self._recording: Recording | None = None
+        self._forward: ForwardPass | None = None
+        self._slice: _Slice | None = None
+        self._passes = 0
+        self._thread: int | None = None  # The one that steps.
+
+    def install(self) -> None:
+        replace(torch.autograd, "backward", never_compiled(self._backward))
+        self._data.watch_batches(self._on_batch)
+        self._rank.add_update_callback(self._stop_recording)
+        self._rank.add_step_callback(self._on_step)
+        self._rank.gradients.compute_whole_batch = self._compute
+
+    def _on_batch(self, current: Pass, batch: object) -> None:
+        if not current.divided or get_ident() != self._thread or self._controller.training.is_run_by_trainer:
+            return
+        self._stop_recording()
+        self._slice = None
+        if self._data.slices.latest is None:
+            if self._loss_check.is_watching and not (self._passes or has_several_ranks()):  # Nothing is compiled now.
+                self._recording = Recording(list_tensors(batch))
+        elif self._forward is not None and self._controller.all_reduce.is_needed:
+            with without_modes() if self._loss_check.is_watching else nullcontext():
+                states = [owner.get_rng_state() for owner in list_generator_owners()]
+            self._slice = _Slice(current, list_tensors(batch), states)
+
+    def _backward(self, original: Callable[..., None], /, tensors: Any, *args: Any, **kwargs: Any) -> None:
+        if not self._rank.backward.depth:
+            self._passes += 1
+            if self._passes > 1 or not is_ordinary(tensors, *args, **kwargs):
+                self._forward = None
+            elif self._recording is not None:
+                forward = self._recording.finish(self._rank.backward.unscale(tensors))
+                self._forward = None if self._has_earlier_gradients() else forward
+        original(tensors, *args, **kwargs)
+
+    def _has_earlier_gradients(self) -> bool:
+        with without_modes():
+            gradients = [p.grad for p in parameters_of(self._rank.optimizers) if p.grad is not None]
+            return bool(gradients) and not are_zero(gradients)
+
+    def _on_step(self) -> None:
+        self._thread = get_ident()
+        self._passes = 0
+        self._slice = None
+
+    def _stop_recording(self) -> None:
+        if self._recording is not None and get_ident() == self._thread:
+            self._recording.close()
+            self._recording = None
+
+    # A step that lacks slices
+
+    def _compute(self) -> bool:
+        """Return whether the parameters now have the gradients of the whole batch. Otherwise they keep theirs."""
+        if self._forward is None or self._slice is None:
+            return False
+        own = {p: p.grad for p in parameters_of(self._rank.optimizers)}
+        with suppress(Exception), keeping_generators():  # The run then says that the step has lacked samples.
+            if (loss := self._find_loss(self._forward, self._slice)) is not None and loss.isfinite():
+                for p in own:
+                    p.grad = None
+                self._run_backward(loss)
+                return True
+        for p, gradient in own.items():
+            p.grad = gradient
+        return False
+
+    def _find_loss(self, forward: ForwardPass, own: _Slice) -> Tensor | None:
+        for follows_sizes in (False, True):
+            if self._reproduces_loss(forward, own, follows_sizes=follows_sizes):
+                whole = list_tensors(self._data.load_whole_batch(own.of_pass))
+                placed = [x.to(like.device) for x, like in zip(whole, own.tensors, strict=True)]
+                return forward.run(placed, follows_sizes=follows_sizes)
+        return None
+
+    def _reproduces_loss(self, forward: ForwardPass, own: _Slice, *, follows_sizes: bool) -> bool:
+        for owner, state in zip(list_generator_owners(), own.generators, strict=True):
+            owner.set_rng_state(state)
+        try:
+            loss = forward.run([x.detach().clone() for x in own.tensors], follows_sizes=follows_sizes).item()
+        except (RuntimeError, ValueError, IndexError):  # (a size does not fit)
+            return False
+        return bool(loss) and math.isclose(loss, self._rank.backward.loss or 0.0, rel_tol=_ROUNDING)
+
+    def _run_backward(self, loss: Tensor) -> None:
+        scaler = self._rank.overflows.describe()
+        with self._rank.backward.unobserved(), torch.enable_grad():
+            _BACKWARD(loss if scaler is None else loss * scaler.scale)
