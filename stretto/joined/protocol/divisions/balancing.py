@@ -41,12 +41,14 @@ class Balancer:
         machines: the number of fractions in an assignment.
         is_synchronous: whether each step waits for all machines. Then it does not help to take turns with an odd
             micro-batch.
+        kept: a machine that gets a fraction, however slow it is.
     """
 
     micro_batches: int
     slices: int
     machines: int
     is_synchronous: bool = False
+    kept: int | None = None
 
     def by_shares(self, shares: Mapping[int, float]) -> tuple[float, ...]:
         return self._fit(shares, self._rank(shares, ()))
@@ -80,6 +82,7 @@ class Balancer:
     def _rank(self, speeds: Mapping[int, float], holders: Collection[int]) -> list[int]:
         """Return the fastest machines, as many as a step can feed."""
         ranked = sorted(speeds, key=lambda machine: (-speeds[machine] * (_GAIN if machine in holders else 1), machine))
+        ranked.sort(key=lambda machine: machine != self.kept)
         return ranked[: self.micro_batches * self.slices]
 
     def _fit(self, speeds: Mapping[int, float], chosen: Sequence[int]) -> tuple[float, ...]:

@@ -197,6 +197,7 @@ class SharedSteps:
             slices=recipe.slices if ready[0].report.data.division == SLICES else 1,
             machines=config.machines,
             is_synchronous=self.sync_mode(state).is_synchronous,
+            kept=_find_needed_leader(state, ready),
         )
         if config.has_given_shares:
             fractions = balancer.by_shares({one.machine: config.share_of(one.machine) for one in ready})
@@ -295,6 +296,14 @@ class SharedSteps:
         return assignment_at(
             state.sharing.assignments or [Assignment(0, self._config.first_fractions)], state.global_step + 1
         ).fraction_of(machine)
+
+
+def _find_needed_leader(state: RunState, ready: Sequence[Participant]) -> int | None:
+    """Return the leader of a plain loop if all others have replayed more. A false past may show only at the end."""
+    since = state.of(state.leader).admitted_at
+    others = [state.of(one.machine) for one in ready if one.machine != state.leader]
+    has_equal = any(not other.is_behind and other.admitted_at <= since for other in others)
+    return state.leader if state.sharing.has_own_loop and not has_equal else None
 
 
 def _count_lead(report: Report) -> int:
