@@ -31,6 +31,7 @@ nav:
       - details/slices.md
       - details/accumulating-loops.md
       - details/divided-work.md
+      - details/restarted-loops.md
       - details/joined-history.md
       - details/joined-model.md
       - details/joined-runs.md
