@@ -99,10 +99,10 @@ def install() -> None:
 
 def _guard_files(guard: FileGuard, rank: Rank, data: RankData) -> None:
     if guard.log.config.protects_all:
-        guard_compiled_writers(guard, lacks_weights=lambda: False)
+        guard_compiled_writers(guard, skips_save=lambda _: False)
         return
-    files = CatchUpFiles(guard, data, lambda: rank.past.is_whole)
-    guard_compiled_writers(guard, lacks_weights=lambda: files.lacks_weights)
+    files = CatchUpFiles(guard, data, lambda: rank.past)
+    guard_compiled_writers(guard, files.skips_save)
     rank.add_step_callback(files.on_step)
     _call_after(Optimizer, lambda _: guard.end_setup(), ["__init__"])
 

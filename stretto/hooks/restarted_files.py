@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, Final
 
@@ -21,6 +21,7 @@ from .files.guard import FileGuard
 from .files.shared_paths import share_paths
 from .files.undo_log import list_open_files
 from .frameworks.patching import replace
+from .script.past import Past
 from .shared.checkpoints import is_checkpoint_name
 from .shared.import_watch import when_imported
 from .shared.logging import logger
@@ -32,8 +33,8 @@ _TICK_SECONDS: Final = 0.02
 class CatchUpFiles:
     """Tells the guard of a rank whether its script is behind the run."""
 
-    def __init__(self, guard: FileGuard, data: RankData, has_past: Callable[[], bool] = lambda: False) -> None:
-        self._has_past = has_past
+    def __init__(self, guard: FileGuard, data: RankData, find_past: Callable[[], Past] = Past) -> None:
+        self._find_past = find_past
         self._guard = guard
         self._log = guard.log
         self._data = data
@@ -41,6 +42,7 @@ class CatchUpFiles:
         self._has_originals = self._log.config.is_needed_at_once
         self._has_undone = False
         self._created: set[Path] = set()
+        self._unchanged: set[Path] = set()
         guard.before_change = self._follow
         guard.on_creation = self._note_creation
         guard.keep = self._keep
@@ -81,6 +83,7 @@ class CatchUpFiles:
         if has_caught_up and self._has_undone:
             self._undo()
         self._name_created()
+        self._name_unchanged()
         self._guard.since = time.time()
         time.sleep(_TICK_SECONDS)
         with self._guard.paused():
@@ -93,20 +96,41 @@ class CatchUpFiles:
 
     def _name_created(self) -> None:
         """Warn of the new files that were written too early. They must stay, since the script may count on them."""
-        created = sorted(path for path in self._created if path.exists() and path.stat().st_mtime >= self._guard.since)
+        created = [path for path in self._created if path.exists() and path.stat().st_mtime >= self._guard.since]
         self._created = set()
-        if created and not self._has_past():  # (a replay checks its models itself)
-            names = repr(os.path.relpath(created[0])) + (f" and {len(created) - 1:,} more" if created[1:] else "")
+        if names := _name_some(path for path in created if not self._find_past().vouches_for(path)):
             logger.warning(
                 f"the script of machine {self._data.controller.training.machine} has created {names} while it caught "
                 "up. A model or a metric in such a file is of a later step than the script says"
             )
 
+    def _name_unchanged(self) -> None:
+        """Warn of the files that a replaying script believes to have replaced, and that nothing checks or fetches."""
+        past = self._find_past()
+        config = self._log.config
+        unfetched = [
+            path for path in self._unchanged if not (config.protects_setup and path.is_relative_to(config.root))
+        ]
+        self._unchanged = set()
+        names = _name_some(path for path in unfetched if not past.vouches_for(path))
+        if names and past.is_whole and config.sharing is None:
+            logger.warning(
+                f"{names} on machine {self._data.controller.training.machine} may be outdated after its restart. Save "
+                "such files in a folder, and name that with --output"
+            )
+
+    def skips_save(self, path: Path) -> bool:
+        if self.lacks_weights:
+            self._unchanged.add(path)
+        return self.lacks_weights
+
     def _keep(self, path: Path) -> None:
         if not self._has_caught_up:
             self._has_originals = True
             self._log.add(path)
-        elif not self._has_past() and not (self._knows_checkpoints and any(map(is_checkpoint_name, path.parts))):
+            if self.is_behind:
+                self._unchanged.add(path)
+        elif not (self._find_past().is_whole or (self._knows_checkpoints and any(map(is_checkpoint_name, path.parts)))):
             self._log.add_to_archive(path)
 
     @property
@@ -116,12 +140,17 @@ class CatchUpFiles:
         return training.is_run_by_trainer and (training.division.is_in_lockstep or bool(training.recipe.checkpoint))
 
 
-def guard_compiled_writers(guard: FileGuard, lacks_weights: Callable[[], bool]) -> None:
+def _name_some(paths: Iterable[Path]) -> str:
+    names = sorted(map(os.path.relpath, paths))
+    return "".join(map(repr, names[:1])) + (f" and {len(names) - 1:,} more" if names[1:] else "")
+
+
+def guard_compiled_writers(guard: FileGuard, skips_save: Callable[[Path], bool]) -> None:
     """Cover the usual writers of models, which raise no audit event."""
 
     def save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         target = args[1] if len(args) > 1 else kwargs.get("f", kwargs.get("filename"))
-        if isinstance(target, (str, os.PathLike)) and lacks_weights() and _has_content(target):
+        if isinstance(target, (str, os.PathLike)) and _has_content(target) and skips_save(Path(target).resolve()):
             return None  # The next step would undo it. On a shared disk, it may be the leader's newest file.
         guard.before_write(target)
         if (sharing := guard.log.config.sharing) is None or target is None:

@@ -7,6 +7,7 @@ import ast
 import copy
 import math
 import os
+import pickle
 import random
 import signal
 import sys
@@ -171,6 +172,7 @@ class Loop:
         self.scaler = torch.amp.GradScaler("cpu", growth_interval=50, enabled=T.is_scaled)
         self.accelerator = None
         self.kept = []
+        self.average = [p.detach().clone() for p in self.model.parameters()]
         if T.loop == "accelerate":
             from accelerate import Accelerator
 
@@ -184,6 +186,8 @@ class Loop:
         for number, (x, y) in enumerate(self.loader, 1):
             with self.accelerator.accumulate(self.model) if self.accelerator else nullcontext():
                 logits = self.forward(x)
+                if T.twist == "other gradients" and FATE.step > 9:
+                    logits.register_hook(lambda gradient: gradient * torch.arange(T.classes))
                 loss = F.cross_entropy(logits, y)
                 has_stepped = self._update_with_accelerate(loss) if self.accelerator else self._update(loss, number)
             if T.total == "accuracy":
@@ -193,6 +197,9 @@ class Loop:
             count += len(x)
             if T.twist == "kept tensors":
                 self.kept.append(logits.detach().max())
+            if T.twist == "average":
+                pairs = zip(self.average, self.model.parameters(), strict=True)
+                self.average = [0.9 * average + 0.1 * p.data for average, p in pairs]
             if has_stepped:
                 FATE.on_step(FATE.step + 1)
         return float(total / count)
@@ -221,6 +228,8 @@ class Loop:
 def keep_best(model, path):
     if T.keeps == "copy":
         return copy.deepcopy(model.state_dict())
+    if T.twist == "pickles":
+        path.with_suffix(".pickle").write_bytes(pickle.dumps(model.state_dict()))
     if T.keeps == "renamed file":
         torch.save(model.state_dict(), f"{path}.part")
         os.replace(f"{path}.part", path)

@@ -41,18 +41,17 @@ def train_alone(seed=0, **changes):
 def read_log(machine):
     lines = [line.split() for line in Path(f"log-{machine}").read_text().splitlines()]
     log = {int(epoch): tuple(map(float, numbers)) for epoch, *numbers in lines}
-    assert len(log) == len(lines), "no epoch is logged twice"
+    assert [*log] == [*range(len(log))]
+    assert len(lines) <= len(log) + 2, "only the last line before each failure may appear twice"
     return log
 
 
 def assert_has_past(ended):
     """Each script ends with the history that the scripts have logged when they were there."""
-    logs = [read_log(0), read_log(1)]
-    for machine, log in enumerate(logs):
-        saved = ended.saved(machine)
-        evaluations = [entry[1:] for _, entry in sorted((logs[0] | logs[1]).items())]
-        assert [entry[1:] for entry in saved["history"]] == evaluations
-        assert saved["history"][1][0] == pytest.approx(log[1][0], rel=1e-5)
+    for machine in (0, 1):
+        history = ended.saved(machine)["history"]
+        assert [entry[1:] for entry in history] == [entry[1:] for entry in read_log(1 - machine).values()]
+        assert history[1][0] == pytest.approx(read_log(machine)[1][0], rel=1e-5)
     assert ended.has_one_model() and ended.saved(0)["best"] == ended.saved(1)["best"]
     assert WARNING not in ended.said and "could not get" not in ended.said
 
@@ -99,7 +98,8 @@ def test_a_replay_keeps_statistics_and_random_numbers(restart, changes):
 @pytest.mark.parametrize(
     ("changes", "cause"),
     [
-        ({"keeps": "copy"}, "has copied or averaged weights"),
+        ({"keeps": "copy"}, "its copy of the weights is from a later step"),
+        ({"twist": "average"}, "its moving average lacks"),
         ({"twist": "other reads"}, "reads other tensors"),
         ({"twist": "large read"}, "was not recorded"),
         ({"twist": "kept tensors", "accumulate": 1}, "uses a tensor from the steps"),
@@ -112,9 +112,19 @@ def test_a_script_that_cannot_get_its_past_says_so_and_the_run_makes_no_claim(re
 
 
 def test_a_script_that_lacks_its_best_file_leaves_the_result_to_one_that_has_it(restart):
-    said = restart("--divide=auto").said
+    said = restart("--divide=auto", twist="pickles").said
+    assert "'out-1/best.pickle' on machine 1 may be outdated" in said
     assert "'out-1/best.pt' is not what the run has saved" in said
     assert "the result is that of machine 0" in said and f"that script {WARNING}" not in said
+
+
+def test_a_wrong_copy_of_the_weights_does_no_harm_once_a_better_model_has_replaced_it(restart):
+    assert_has_past(restart(keeps="copy", victims=(1,), best_epoch=16))
+
+
+def test_a_lost_slice_is_not_recomputed_by_a_forward_pass_that_has_changed_since(restart):
+    said = restart(twist="other gradients", accumulate=1, victims=(1,)).said
+    assert "had 50% of its samples" in said and CLAIM not in said
 
 
 def test_with_divided_epochs_a_restarted_loop_gets_its_evaluations(restart):

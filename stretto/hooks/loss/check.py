@@ -84,6 +84,10 @@ class LossCheck:
     def is_watching(self) -> bool:
         return self._watcher.is_watching
 
+    @property
+    def has_sums(self) -> bool:
+        return self._findings.has_sums
+
     @contextmanager
     def paused(self) -> Iterator[None]:
         """Inside, the script computes nothing. A test that is due goes on afterward."""

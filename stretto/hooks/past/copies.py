@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from typing import Any
+from weakref import ref
 
 from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
@@ -15,6 +16,7 @@ from ..shared.torch_internals import has_storage, local_tensor
 from ..shared.unrecorded import unrecorded
 from .methods import intercept
 from .mode import Mode
+from .stand_ins import is_stand_in, mark
 
 
 class WeightCopies:
@@ -27,11 +29,11 @@ class WeightCopies:
         self._list_optimizers = list_optimizers
         self._has_weights_of_run = has_weights_of_run
         self._weights: set[StorageWeakRef | None] | None = None
-        self._copies: list[StorageWeakRef] = []
+        self._copies: dict[StorageWeakRef, ref[Tensor]] = {}
 
     def install(self) -> None:
         for name in ("clone", "cpu", "to", "half", "__deepcopy__"):
-            intercept(name, lambda x: self._is_replaying and self.is_weight(x), self._copy)
+            intercept(name, lambda x: self._is_replaying and self._is_weight_or_copy(x), self._copy)
         replace(nn.Module, "load_state_dict", self._load)
 
     @property
@@ -40,11 +42,26 @@ class WeightCopies:
 
     def on_interval(self) -> None:
         self._weights = None
-        self._copies = [one for one in self._copies if not one.expired()]
+        self._copies = {storage: x for storage, x in self._copies.items() if not storage.expired()}
 
     @property
     def are_kept(self) -> bool:
-        return bool(self._copies)
+        return not all(storage.expired() for storage in self._copies)
+
+    def mark_all(self) -> bool:
+        """Turn them into stand-ins, whose use is noticed. A better model may replace them before that.
+
+        Returns:
+            False if some cannot be reached, as those in a module.
+        """
+        tensors = [x() for storage, x in self._copies.items() if not storage.expired()]
+        return all(map(is_stand_in, mark(tensors)))
+
+    def is_copy(self, x: Tensor) -> bool:
+        return bool(self._copies) and _find_storage(x) in self._copies
+
+    def _is_weight_or_copy(self, x: Tensor) -> bool:
+        return self.is_weight(x) or self.is_copy(x)
 
     def is_weight(self, x: Tensor) -> bool:
         if (storage := _find_storage(x)) is None:
@@ -57,7 +74,7 @@ class WeightCopies:
     def _copy(self, original: Callable[..., Tensor], /, *args: Any, **kwargs: Any) -> Tensor:
         result = original(*args, **kwargs)
         if not self.is_weight(result) and (storage := _find_storage(result)) is not None:
-            self._copies.append(storage)
+            self._copies[storage] = ref(result)
         return result
 
     def _load(

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 from threading import get_ident
 from typing import Final
 
@@ -19,19 +21,20 @@ from ..script.modules import Modules
 from ..script.past import Past
 from ..script.rank import Rank
 from ..shared.torch_internals import has_compiled_functions
+from .averages import AverageWatch
 from .batches import SkippedBatches
 from .copies import WeightCopies
 from .mode import Mode
 from .output import RepeatedOutput
 from .reads import Reads
-from .record import BATCH_SIZES, LOSSES, Recorder
+from .record import BATCH_SIZES, BEGUN_AT, LOSSES, Recorder
 from .replay import Replay
 from .saves import SavedModels
 from .skipping import Skipping
 from .snapshots import has_moving_average, keep_plateaus, keep_statistics
 from .stand_ins import StandIn
 from .step_calls import StepCalls
-from .verdict import COPIED_WEIGHTS, NO_RECORD, Verdict
+from .verdict import AVERAGED_WEIGHTS, COPIED_WEIGHTS, NO_RECORD, Verdict
 
 _UPDATES: Final = 16
 """With shared steps, the position of an interval is so many times its step, plus the earlier updates in that step."""
@@ -58,7 +61,8 @@ class LoopPast(Past):
         self._copies = WeightCopies(mode, lambda: rank.optimizers, lambda: data.controller.orders.latest.is_active)
         self._reads = Reads(mode, self._recorder, self._replay, self._verdict, self._copies.is_weight)
         self._saves = SavedModels(mode, self._recorder, self._replay, self._verdict, rank.wait_for_checkpoints)
-        self._skipping = Skipping(mode, data, self._replay, self._verdict)
+        self._skipping = Skipping(mode, data, self._replay, self._verdict, self._copies)
+        self._averages = AverageWatch(mode, self._copies.is_weight)
         self._batches = SkippedBatches(mode, data)
         self._output = RepeatedOutput(mode)
         self._calls = StepCalls(mode, rank, self._recorder, self._reads, self._skipping)
@@ -83,7 +87,11 @@ class LoopPast(Past):
 
     @property
     def is_whole(self) -> bool:
-        return self._has_replayed and not self._verdict.has_failed and self._is_in_lockstep and self._has_one_rank
+        is_doubtful = self._verdict.has_failed or self._copies.are_kept
+        return self._has_replayed and not is_doubtful and self._is_in_lockstep and self._has_one_rank
+
+    def vouches_for(self, path: Path) -> bool:
+        return self._has_replayed and (self._saves.checks(str(path)) or self._output.has_text(str(path)))
 
     @property
     def _is_in_lockstep(self) -> bool:
@@ -193,6 +201,7 @@ class LoopPast(Past):
             self._mode.skipped_steps = until - _COMPUTED_STEPS - step
             if self._controller.counter.is_step_complete:
                 self._set_skipping(self._mode.skipped_steps > 0 and step >= self._replayed_from + _COMPUTED_STEPS)
+            self._averages.begin_interval()
             return
         self._mode.replays = False
         self._set_skipping(False)
@@ -204,6 +213,11 @@ class LoopPast(Past):
                 self._begin_recording()
 
     def _begin_recording(self) -> None:
+        if not self._recorder.is_full:
+            self._begin_interval()
+            self._recorder.add(BEGUN_AT, round(time.time(), 2))
+
+    def _begin_interval(self) -> None:
         self._mode.thread = get_ident()
         if not self._has_begun:
             self._has_begun = True
@@ -213,8 +227,9 @@ class LoopPast(Past):
     def _begin_replaying(self) -> bool:
         if not self._replay.begin_interval(self._position):
             return False
-        self._begin_recording()
+        self._begin_interval()
         self._mode.replays = True
+        self._output.begin_interval(self._replay.take(BEGUN_AT))
         if self._replayed_from is None:
             self._replayed_from = self._controller.counter.global_step
         if not self._has_replayed:
@@ -233,8 +248,8 @@ class LoopPast(Past):
             self._recorder.end_interval(self._position)
             return
         self._replay.end_interval(self._position)
+        self._averages.end_interval()
         self._copies.on_interval()
-        self._output.on_interval()
         if not self._is_in_lockstep:
             self._mode.replays = False
             self._set_skipping(False)
@@ -260,7 +275,13 @@ class LoopPast(Past):
         self._skipping.forget()
         self._batches.forget()
         self._calls.forget()
-        # While another script trains, the next full sync brings its moving averages.
-        is_first = self._is_in_lockstep and not self._controller.orders.latest.has_predecessor
-        if self._copies.are_kept or (is_first and has_moving_average(self._modules, self._rank.optimizers)):
+        if not self._copies.mark_all():
             self._verdict.fail(COPIED_WEIGHTS)
+        if self._is_in_lockstep and self._lacks_average():
+            self._verdict.fail(AVERAGED_WEIGHTS)
+
+    def _lacks_average(self) -> bool:
+        """One in a module comes with the next full sync, if another script has kept training."""
+        if has_moving_average(self._modules, self._rank.optimizers):
+            return not self._controller.orders.latest.has_predecessor
+        return self._averages.has_found

@@ -5,8 +5,10 @@ from __future__ import annotations
 import atexit
 import builtins
 import io
+import math
 import os
 import sys
+import time
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
@@ -15,6 +17,8 @@ from ..frameworks.patching import replace
 from .mode import Mode
 
 _HELD_TEXTS: Final = 200
+_TICK_SECONDS: Final = 0.02
+"""The times of files come from a coarse clock."""
 
 
 class _Log(io.TextIOWrapper):
@@ -25,11 +29,13 @@ class _Log(io.TextIOWrapper):
 
 
 class RepeatedOutput:
-    """The files whose text is dropped. A log that the script begins anew gets all its lines from the replay."""
+    """The terminal and the logs. A log gets the lines of the steps that the run has made since its last change."""
 
     def __init__(self, mode: Mode) -> None:
         self._mode = mode
-        self._had_lines: dict[object, bool] = {}
+        self._started = time.time()
+        self._written_until: dict[str, float] = {}
+        self._recorded_at = 0.0
         self._held = deque[str](maxlen=_HELD_TEXTS)
         self._is_ending = False
 
@@ -43,18 +49,31 @@ class RepeatedOutput:
                 replace(file, "write", self._print)
         atexit.register(self._show_last_words)
 
-    def on_interval(self) -> None:
+    def begin_interval(self, recorded_at: float) -> None:
+        self._recorded_at = recorded_at
         self._held.clear()
         self._is_ending = False
 
+    def has_text(self, path: str) -> bool:
+        """Return whether the script writes this file as text, which a replay gets right."""
+        return path in self._written_until
+
     def _open(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         file = original(*args, **kwargs)
-        is_log = isinstance(file, io.TextIOWrapper) and "a" in getattr(file, "mode", "")
-        if not (is_log and self._had_lines.setdefault(file.name, os.fstat(file.fileno()).st_size > 0)):
+        if not (isinstance(file, io.TextIOWrapper) and file.writable() and isinstance(file.name, str)):
+            return file
+        path = os.path.realpath(file.name)
+        found = os.fstat(file.fileno())
+        if not found.st_size:
+            self._written_until[path] = -math.inf
+        elif found.st_mtime < self._started:
+            self._written_until[path] = found.st_mtime + _TICK_SECONDS
+        until = self._written_until.setdefault(path, math.inf)  # Another machine writes to it.
+        if "a" not in file.mode or until == -math.inf:
             return file
         options = {name: getattr(file, name) for name in ("encoding", "errors", "line_buffering")}
         log = _Log(file.detach(), newline=args[5] if args[5:] else kwargs.get("newline"), **options)
-        vars(log).update(vars(file), is_repeated=self._is_repeated)
+        vars(log).update(vars(file), is_repeated=lambda text: self._recorded_at <= until and self._is_repeated(text))
         return log
 
     def _is_repeated(self, text: str) -> bool:

@@ -49,7 +49,7 @@ class Reads:
         intercept("__index__", lambda x: not torch.is_grad_enabled() and self._is_read(x), partial(self._read, "index"))
 
     def _is_read(self, _: Tensor) -> bool:
-        return self._mode.is_in_loop and not is_transforming()
+        return self._mode.is_in_loop and not (self._recorder.is_interval_full or is_transforming())
 
     @unrecorded
     def _read(self, name: str, original: Callable[..., Any], x: Tensor, /, *args: Any, **kwargs: Any) -> Any:

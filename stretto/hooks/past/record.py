@@ -10,7 +10,7 @@ import base64
 import ctypes
 import json
 import zlib
-from collections import defaultdict
+from collections import Counter, defaultdict
 from typing import Any, Final, TypeAlias
 
 import torch
@@ -23,6 +23,7 @@ Interval: TypeAlias = dict[str, list[Any]]
 
 # The kinds that are no reads
 BATCH_SIZES: Final = "batch"
+BEGUN_AT: Final = "time"
 LOSSES: Final = "backward"
 SAVES: Final = "save"
 IS_INCOMPLETE: Final = "incomplete"
@@ -39,22 +40,32 @@ class Recorder:
         self._intervals: dict[int, Interval] = {}
         self._current: Interval = {}
         self._reads = 0
-        self._waiting_bytes = 0
+        self._waiting_bytes = Counter[bool]()  # Of the training, and of evaluations.
         self._packed_bytes = 0
         self._has_evaluated = False
+
+    @property
+    def is_full(self) -> bool:
+        return self._packed_bytes >= MAX_RECORD_BYTES
+
+    @property
+    def is_interval_full(self) -> bool:
+        return self._reads > _MAX_READS
 
     def add(self, kind: str, value: object) -> None:
         """Add a number, a text or a tensor. None stands for a value that is not known."""
         self._reads += 1
-        if self._reads > _MAX_READS:
+        if self.is_interval_full:
             self._current[IS_INCOMPLETE] = []
         else:
             self._current.setdefault(kind, []).append(self._copy(value) if isinstance(value, Tensor) else value)
 
-    def _copy(self, x: Tensor) -> Tensor | None:
-        if x.numel() > 1 and self._waiting_bytes + x.nbytes > _MAX_WAITING_BYTES:
+    def _copy(self, x: Tensor) -> Tensor | float | None:
+        if x.is_cpu and not (x.ndim or x.is_complex()):
+            return Tensor.item(x)
+        if x.numel() > 1 and self._waiting_bytes[self._has_evaluated] + x.nbytes > _MAX_WAITING_BYTES:
             return None
-        self._waiting_bytes += x.nbytes
+        self._waiting_bytes[self._has_evaluated] += x.nbytes
         return x.detach().clone()
 
     def on_evaluation(self) -> None:
@@ -63,7 +74,7 @@ class Recorder:
     def end_interval(self, position: int) -> None:
         """The second half of the record's room is only for evaluations, by which most scripts decide."""
         if 2 * self._packed_bytes > MAX_RECORD_BYTES and not self._has_evaluated:
-            for kind in self._current.keys() - {BATCH_SIZES, SAVES}:
+            for kind in self._current.keys() - {BATCH_SIZES, BEGUN_AT, SAVES}:
                 self._current[kind] = [None] * len(self._current[kind])
         self._intervals[position] = self._current
         self._current = {}
@@ -79,7 +90,7 @@ class Recorder:
         if not intervals:
             return None
         self._intervals = {}
-        self._waiting_bytes = 0
+        self._waiting_bytes.clear()
         encoded = _encode_tensors([x for one in intervals.values() for values in one.values() for x in values])
         text = json.dumps(intervals, separators=(",", ":"), default=lambda x: encoded.get(id(x)))
         piece = RecordPiece(max(intervals), global_step, (base64.b64encode(zlib.compress(text.encode())).decode(),))

@@ -46,6 +46,9 @@ class SavedModels:
         when_imported("safetensors.torch", lambda module: replace(module, "save_file", self._save))
         when_imported("safetensors.torch", lambda module: replace(module, "load_file", self._load))
 
+    def checks(self, path: str) -> bool:
+        return path in self._expected
+
     def begin_checking(self) -> None:
         sys.addaudithook(self._on_event)
         atexit.register(lambda: self._check(list(self._expected)))
@@ -92,7 +95,7 @@ class SavedModels:
 
 def _find_path(target: Any) -> str:
     name = target if isinstance(target, (str, os.PathLike)) else getattr(target, "name", None)
-    return os.path.abspath(name) if isinstance(name, (str, os.PathLike)) else ""
+    return os.path.realpath(name) if isinstance(name, (str, os.PathLike)) else ""
 
 
 def _digest(path: str) -> str:

@@ -20,10 +20,11 @@ from ..data.random_streams import describe_generators, keeping_generators
 from ..shared.reasons import Cause, because
 from ..shared.torch_internals import has_hooks, without_subclasses
 from ..shared.unrecorded import unrecorded
+from .copies import WeightCopies
 from .mode import Mode
 from .replay import Replay
 from .stand_ins import SMALL, Imitation, connect, mark, unmark
-from .verdict import KEPT_TENSOR, UNSEEN_READ, Verdict
+from .verdict import COPIED_WEIGHTS, KEPT_TENSOR, UNSEEN_READ, Verdict
 
 _UNRECORDED_READS: Final = {"equal", "allclose", "is_nonzero", "item", "tolist", "numpy", "__index__", "__dlpack__"}
 _OVERWRITING: Final = ("zero_", "fill_", "copy_")
@@ -37,7 +38,8 @@ _MOST_DIMENSIONS: Final = 5
 class Skipping:
     """The calls that were seen to do nothing but return their results."""
 
-    def __init__(self, mode: Mode, data: RankData, replay: Replay, verdict: Verdict) -> None:
+    def __init__(self, mode: Mode, data: RankData, replay: Replay, verdict: Verdict, copies: WeightCopies) -> None:
+        self._copies = copies
         self._mode = mode
         self._streams = data.streams
         self._training = data.controller.training
@@ -90,6 +92,9 @@ class Skipping:
             mark(stand_ins)
 
     def _on_late_use(self, stand_ins: list[Tensor]) -> None:
+        if any(map(self._copies.is_copy, stand_ins)):
+            self._verdict.fail(COPIED_WEIGHTS)
+            return
         _give_memory(stand_ins)
         self._verdict.fail(KEPT_TENSOR)
         if torch.is_grad_enabled() and any(x.ndim > 1 for x in stand_ins):  # It may train on them.

@@ -12,8 +12,9 @@ NO_RECORD: Final = "the run has no record of what it read in some of its steps"
 OTHER_READS: Final = "it reads other tensors than before. Let it evaluate by its steps, and not by the clock"
 TOO_LARGE: Final = "a value that it reads was not recorded. Reduce large outputs with PyTorch before reading them"
 UNSEEN_READ: Final = "it takes a result from {}, which is not recorded. Read it with item() in the loop"
-KEPT_TENSOR: Final = "it uses a tensor from the steps that it has skipped. Keep numbers instead, as from item()"
-COPIED_WEIGHTS: Final = "it has copied or averaged weights that no machine can give it. Keep the best ones in a file"
+KEPT_TENSOR: Final = "it uses a tensor from the steps that it has skipped. If that only sums a metric, ignore this"
+COPIED_WEIGHTS: Final = "its copy of the weights is from a later step than it believes. Keep the best ones in a file"
+AVERAGED_WEIGHTS: Final = "its moving average lacks the earlier weights. Let it resume that from its own checkpoint"
 LACKING_FILE: Final = "{} is not what the run has saved. Save it in a folder, and name that with --output"
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
 
 from ..leader_messages import RecordPiece
 
@@ -13,6 +14,10 @@ class Past:
     @property
     def is_whole(self) -> bool:
         """Whether a restarted script knows all that it would know without its restart."""
+        return False
+
+    def vouches_for(self, path: Path) -> bool:
+        """Return whether a file that a replaying script has written is right, or will be checked."""
         return False
 
     def count_recorded_passes(self) -> int:

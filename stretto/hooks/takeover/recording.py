@@ -33,7 +33,7 @@ class Recording(TorchFunctionMode):
         self._number(batch)
         self._statements: list[Statement] = []
         self._thread: int | None = get_ident()  # None inside a recorded call, and at the end.
-        self._has_side_effects = False
+        self._can_repeat = True
         original = self._original = nn.Module.__call__
 
         def call(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
@@ -56,22 +56,28 @@ class Recording(TorchFunctionMode):
     def _record(self, call: Call) -> Any:
         self._thread = None
         try:
-            arguments = map_leaves(self._find_variable, call.arguments)
-            changed = call.leaves[0] if call.name in ("register_hook", "__set__") else call.target
-            target = self._numbers.get(changed, -1) if isinstance(changed, Tensor) else None
-            before = _read_effects(call)
+            described = self._describe(call)
             result = call.make()
-            self._has_side_effects |= before != _read_effects(call)
-            function = call.function
-            find_function = (lambda: function) if call.module is None else refer_to(call.module)
-            outputs = self._number(list_tensors(result))
-            if outputs or target is not None:
-                self._statements.append(
-                    Statement(find_function, arguments, call.has_gradients, call.autocast, outputs, target)
-                )
+            if described is None or described[1] != _read_effects(call):
+                self._can_repeat = False
+            elif (outputs := self._number(list_tensors(result))) or described[0].target is not None:
+                self._statements.append(described[0]._replace(outputs=outputs))
             return result
         finally:
             self._thread = get_ident()
+
+    def _describe(self, call: Call) -> tuple[Statement, object] | None:
+        """Return a call that has yet to be made, and the state that it must not change."""
+        try:
+            arguments = map_leaves(self._find_variable, call.arguments)
+            state = _read_effects(call)
+        except Exception:  # (a container of the script may refuse to be copied)
+            return None
+        changed = call.leaves[0] if call.name in ("register_hook", "__set__") else call.target
+        target = self._numbers.get(changed, -1) if isinstance(changed, Tensor) else None
+        function = call.function
+        find_function = (lambda: function) if call.module is None else refer_to(call.module)
+        return Statement(find_function, arguments, call.has_gradients, call.autocast, [], target), state
 
     def _number(self, tensors: Sequence[Tensor]) -> list[int]:
         numbers = [next(self._counter) for _ in tensors]
@@ -85,7 +91,7 @@ class Recording(TorchFunctionMode):
 
     def finish(self, loss: object) -> ForwardPass | None:
         """Return the calls that have led to this loss, if repeating them would do no harm."""
-        is_complete = self._is_listening and not self._has_side_effects
+        is_complete = self._is_listening and self._can_repeat
         self._thread = None
         if not is_complete or not isinstance(variable := self._find_variable(loss), Variable):
             return None

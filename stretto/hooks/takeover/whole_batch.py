@@ -28,6 +28,8 @@ from .recording import Recording
 _BACKWARD: Final = torch.autograd.backward
 """PyTorch's own, without the hooks that weigh a slice."""
 _ROUNDING: Final = 1e-6
+_LEAST_COSINE: Final = 0.999
+"""The weight of a slice changes how bfloat16 rounds its gradients."""
 
 
 class _Slice(NamedTuple):
@@ -103,35 +105,55 @@ class WholeBatch:
         """Return whether the parameters now have the gradients of the whole batch. Otherwise they keep theirs."""
         if self._forward is None or self._slice is None:
             return False
-        own = {p: p.grad for p in parameters_of(self._rank.optimizers)}
         with suppress(Exception), keeping_generators():  # The run then says that the step has lacked samples.
             if (loss := self._find_loss(self._forward, self._slice)) is not None and loss.isfinite():
-                for p in own:
-                    p.grad = None
-                self._run_backward(loss)
+                for p, gradient in self._find_gradients(loss).items():
+                    p.grad = gradient
                 return True
-        for p, gradient in own.items():
-            p.grad = gradient
         return False
 
     def _find_loss(self, forward: ForwardPass, own: _Slice) -> Tensor | None:
         for follows_sizes in (False, True):
-            if self._reproduces_loss(forward, own, follows_sizes=follows_sizes):
+            if self._reproduces(forward, own, follows_sizes=follows_sizes):
                 whole = list_tensors(self._data.load_whole_batch(own.of_pass))
                 placed = [x.to(like.device) for x, like in zip(whole, own.tensors, strict=True)]
                 return forward.run(placed, follows_sizes=follows_sizes)
         return None
 
-    def _reproduces_loss(self, forward: ForwardPass, own: _Slice, *, follows_sizes: bool) -> bool:
+    def _reproduces(self, forward: ForwardPass, own: _Slice, *, follows_sizes: bool) -> bool:
         for owner, state in zip(list_generator_owners(), own.generators, strict=True):
             owner.set_rng_state(state)
         try:
-            loss = forward.run([x.detach().clone() for x in own.tensors], follows_sizes=follows_sizes).item()
+            loss = forward.run([x.detach().clone() for x in own.tensors], follows_sizes=follows_sizes)
         except (RuntimeError, ValueError, IndexError):  # (a size does not fit)
             return False
-        return bool(loss) and math.isclose(loss, self._rank.backward.loss or 0.0, rel_tol=_ROUNDING)
+        if not (loss and math.isclose(loss.item(), self._rank.backward.loss or 0.0, rel_tol=_ROUNDING)):
+            return False
+        # The script may have begun to detach or to reverse a gradient. But a slice's sums and means differ in weight.
+        pairs = [(p.grad, gradient) for p, gradient in self._find_gradients(loss).items()]
+        if any((own is None) != (gradient is None) for own, gradient in pairs):
+            return False
+        return self._loss_check.has_sums or not _differ_in_direction([pair for pair in pairs if pair[0] is not None])
 
-    def _run_backward(self, loss: Tensor) -> None:
+    def _find_gradients(self, loss: Tensor) -> dict[Tensor, Tensor | None]:
+        """The parameters keep those that they have. ``autograd.grad()`` would fail with reentrant checkpointing."""
+        kept = {p: p.grad for p in parameters_of(self._rank.optimizers)}
         scaler = self._rank.overflows.describe()
-        with self._rank.backward.unobserved(), torch.enable_grad():
-            _BACKWARD(loss if scaler is None else loss * scaler.scale)
+        try:
+            for p in kept:
+                p.grad = None
+            with self._rank.backward.unobserved(), torch.enable_grad():
+                _BACKWARD(loss if scaler is None else loss * scaler.scale)
+            return {p: p.grad for p in kept}
+        finally:
+            for p, gradient in kept.items():
+                p.grad = gradient
+
+
+def _differ_in_direction(pairs: list[tuple[Any, Any]]) -> bool:
+    """Return False after an overflow, and for a batch that does not count."""
+
+    def dot(first: int, second: int) -> float:
+        return sum(float((pair[first].float() * pair[second].float()).sum()) for pair in pairs)
+
+    return dot(0, 1) < _LEAST_COSINE * math.sqrt(dot(0, 0) * dot(1, 1))
