@@ -87,6 +87,8 @@ class CatchUpFiles:
         self._guard.since = time.time()
         time.sleep(_TICK_SECONDS)
         with self._guard.paused():
+            if (past := self._find_past()).is_whole:  # The replay has rebuilt the logs that the script holds open.
+                self._log.drop(lambda path: path.exists() and past.vouches_for(path))
             self._log.archive_all()
             self._log.mark_caught_up(has_caught_up)
 

@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -32,17 +33,55 @@ def train(accumulation, machine):
     torch.save([[p.cpu() for p in model.parameters()], sum(computed)], f"{machine}.pt")
 
 
+def run_alone_and_joined(tmp_path, argument):
+    environ = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1])}
+    script = [sys.executable, __file__, argument]
+    for words in [*script, "alone"], [sys.executable, "-m", "stretto", "join", "--local=2", "--", *script, "{machine}"]:
+        subprocess.run(words, cwd=tmp_path, env=environ, check=True)
+    return [torch.load(tmp_path / f"{name}.pt") for name in ("alone", 0, 1)]
+
+
 @pytest.mark.proof
 @pytest.mark.parametrize("accumulation", [1, 4], ids=["slices", "micro-batches"])
 def test_a_loop_with_amp_gets_its_own_weights_for_about_half_of_the_work(tmp_path, accumulation):
-    environ = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1])}
-    script = [sys.executable, __file__, str(accumulation)]
-    for words in [*script, "alone"], [sys.executable, "-m", "stretto", "join", "--local=2", "--", *script, "{machine}"]:
-        subprocess.run(words, cwd=tmp_path, env=environ, check=True)
-    (alone, whole), *joined = (torch.load(tmp_path / f"{name}.pt") for name in ("alone", 0, 1))
+    (alone, whole), *joined = run_alone_and_joined(tmp_path, str(accumulation))
     torch.testing.assert_close([weights for weights, _ in joined], [alone, alone], rtol=0, atol=1e-3)
     assert sum(part for _, part in joined) < 1.2 * whole
 
 
+def restart(machine):
+    """Machine 1 fails once, and the other one goes slowly until it is back."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(20, 35), nn.Tanh(), nn.Linear(35, 3)).to(DEVICE)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    scaler = torch.amp.GradScaler(DEVICE, 256.0)
+    rows = TensorDataset(torch.randn(60, 20), torch.randint(3, (60,)))
+    history = []
+    for epoch in range(20):
+        if machine == "1" and epoch == 4:
+            Path("back" if Path("died").exists() else "died").touch()
+            if not Path("back").exists():
+                os._exit(1)
+        for x, y in DataLoader(rows, 6, shuffle=True):
+            with torch.autocast(DEVICE, torch.float16):
+                loss = nn.functional.cross_entropy(model(x.to(DEVICE)), y.to(DEVICE))
+            scaler.scale(loss).backward()
+            scaler.step(optimizer)
+            scaler.update()
+            optimizer.zero_grad()
+            if machine == "0" and epoch >= 4:
+                time.sleep(0.05 if Path("back").exists() else 1)
+        with torch.no_grad():
+            history.append(model(rows[:2][0].to(DEVICE)).cpu().tolist())
+    torch.save(history, f"{machine}.pt")
+
+
+@pytest.mark.proof
+def test_a_restarted_loop_gets_its_evaluations_and_misses_no_slice(tmp_path):
+    alone, first, restarted = run_alone_and_joined(tmp_path, "restart")
+    assert restarted == first
+    torch.testing.assert_close(restarted, alone, rtol=0, atol=5e-3)
+
+
 if __name__ == "__main__":
-    train(int(sys.argv[1]), sys.argv[2])
+    restart(sys.argv[2]) if sys.argv[1] == "restart" else train(int(sys.argv[1]), sys.argv[2])

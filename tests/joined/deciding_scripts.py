@@ -166,12 +166,15 @@ class Loop:
     def __init__(self):
         self.model = Model()
         self.forward = torch.compile(self.model, backend="eager") if T.twist == "compiled" else self.model
+        if T.twist == "compiled loss":
+            self.find_loss = torch.compile(self.find_loss, backend="eager", fullgraph=True)
         self.loader = make_loader()
         self.optimizer = torch.optim.Adam(self.model.parameters(), 0.01, eps=1e-3)
         self.plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(self.optimizer, factor=0.7, patience=2)
         self.scaler = torch.amp.GradScaler("cpu", growth_interval=50, enabled=T.is_scaled)
         self.accelerator = None
         self.kept = []
+        self.averaged = torch.optim.swa_utils.AveragedModel(self.model) if T.twist == "averaged module" else None
         self.average = [p.detach().clone() for p in self.model.parameters()]
         if T.loop == "accelerate":
             from accelerate import Accelerator
@@ -179,16 +182,21 @@ class Loop:
             self.accelerator = Accelerator(gradient_accumulation_steps=T.accumulate, cpu=True)
             self.loader, self.optimizer = self.accelerator.prepare(self.loader, self.optimizer)
 
+    def find_loss(self, x, y):
+        logits = self.forward(x)
+        if T.twist == "other gradients" and FATE.step > 9:
+            logits.register_hook(lambda gradient: gradient * torch.arange(T.classes))
+        loss = F.cross_entropy(logits, y)
+        loss += 0.01 * logits.square().mean()
+        return logits, loss
+
     def train_epoch(self):
         """Return the mean of its losses or accuracies."""
         self.model.train()
         total = count = 0
         for number, (x, y) in enumerate(self.loader, 1):
             with self.accelerator.accumulate(self.model) if self.accelerator else nullcontext():
-                logits = self.forward(x)
-                if T.twist == "other gradients" and FATE.step > 9:
-                    logits.register_hook(lambda gradient: gradient * torch.arange(T.classes))
-                loss = F.cross_entropy(logits, y)
+                logits, loss = self.find_loss(x, y)
                 has_stepped = self._update_with_accelerate(loss) if self.accelerator else self._update(loss, number)
             if T.total == "accuracy":
                 total += (logits.argmax(1) == y).sum().item()
@@ -200,6 +208,8 @@ class Loop:
             if T.twist == "average":
                 pairs = zip(self.average, self.model.parameters(), strict=True)
                 self.average = [0.9 * average + 0.1 * p.data for average, p in pairs]
+            if has_stepped and self.averaged:
+                self.averaged.update_parameters(self.model)
             if has_stepped:
                 FATE.on_step(FATE.step + 1)
         return float(total / count)
@@ -247,9 +257,15 @@ def main():
     best = math.inf
     waited = 0
     history = []
-    for epoch in range(100):
+    copied = None
+    parts = (loop.model, loop.optimizer, loop.plateau)
+    if (folder / "checkpoint.pt").exists():
+        best, waited, history, FATE.step, states = torch.load(folder / "checkpoint.pt")
+        for part, state in zip(parts, states, strict=True):
+            part.load_state_dict(state)
+    for epoch in range(len(history), 100):
         trained = loop.train_epoch()
-        loss = evaluate(loop.forward, held_out) + 10 * abs(epoch - T.best_epoch)
+        loss = evaluate(loop.averaged or loop.forward, held_out) + 10 * abs(epoch - T.best_epoch)
         if loss < best:
             best = loss
             waited = 0
@@ -264,6 +280,8 @@ def main():
         print(f"epoch {epoch} ends; the best loss is {best}", file=sys.stderr)
         with open(f"log-{MACHINE}", "a") as log:
             print(epoch, *history[-1], file=log)
+        if T.twist == "resumes":
+            torch.save((best, waited, history, FATE.step, [x.state_dict() for x in parts]), folder / "checkpoint.pt")
         if waited == PATIENCE:
             break
         if T.twist == "fails again" and FATE.restarted_at and epoch == 2:

@@ -86,9 +86,16 @@ def test_a_restarted_loop_neither_computes_nor_loads_nor_prints_its_finished_ste
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
-    "changes", [{"twist": "batch norm"}, {"twist": "dropout", "order": "no loader"}, {"twist": "compiled"}], ids=str
+    "changes",
+    [
+        {"twist": "batch norm"},
+        {"twist": "dropout", "order": "no loader"},
+        {"twist": "compiled"},
+        {"twist": "compiled loss", "accumulate": 1},
+    ],
+    ids=str,
 )
-def test_a_replay_keeps_statistics_and_random_numbers(restart, changes):
+def test_a_replay_keeps_statistics_and_random_numbers_and_compiled_graphs(restart, changes):
     ended = restart(**changes)
     assert_has_past(ended)
     assert CLAIM in ended.said
@@ -108,14 +115,24 @@ def test_a_replay_keeps_statistics_and_random_numbers(restart, changes):
 )
 def test_a_script_that_cannot_get_its_past_says_so_and_the_run_makes_no_claim(restart, changes, cause):
     said = restart(**changes).said
-    assert cause in said and f"that script {WARNING}" in said and CLAIM not in said
+    assert cause in said and f"the result {WARNING}" in said and CLAIM not in said
 
 
 def test_a_script_that_lacks_its_best_file_leaves_the_result_to_one_that_has_it(restart):
     said = restart("--divide=auto", twist="pickles").said
     assert "'out-1/best.pickle' on machine 1 may be outdated" in said
     assert "'out-1/best.pt' is not what the run has saved" in said
-    assert "the result is that of machine 0" in said and f"that script {WARNING}" not in said
+    assert "the result is that of machine 0" in said and f"the result {WARNING}" not in said
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("twist", ["averaged module", "resumes"])
+def test_a_moving_average_or_a_checkpoint_of_its_own_changes_nothing(restart, twist):
+    ended = restart(twist=twist)
+    assert CLAIM in ended.said and WARNING not in ended.said
+    alone = [loss for _, loss, _ in train_alone(twist=twist)["history"]]
+    for machine in (0, 1):
+        assert [loss for _, loss, _ in ended.saved(machine)["history"]] == pytest.approx(alone, abs=1e-4)
 
 
 def test_a_wrong_copy_of_the_weights_does_no_harm_once_a_better_model_has_replaced_it(restart):

@@ -39,7 +39,7 @@ def make_training():
     return train_epoch
 
 
-def overfit(machine, patience=99, improves_in=None):
+def overfit(machine, patience=99, improves_in=None, reads_more=False):
     """The first epoch is the best. All scripts fail once, after the sixth."""
     out = Path(f"out-{machine}")
     shutil.rmtree(out / "samples", ignore_errors=True)
@@ -50,6 +50,8 @@ def overfit(machine, patience=99, improves_in=None):
         if epoch == 7 and not Path("again").exists():
             sys.exit(1)
         loss = train_epoch()
+        if reads_more and Path("again").exists():
+            torch.ones(()).item()
         print(epoch, file=log)
         (out / "samples" / str(epoch)).mkdir()
         (out / "samples" / str(epoch) / "loss").write_text(str(loss))
@@ -116,14 +118,15 @@ def resume(join, monkeypatch, tmp_path):
 def test_what_a_script_writes_before_it_has_caught_up_replaces_no_file(resume, division):
     before, ended = resume(division)
     assert ended.code == 0 and read_best() == before
-    assert torch.load("out-0/last.pt") == 8 and "created 'out-0/third.pt' while it caught up" in ended.said
+    assert torch.load("out-0/last.pt") == 8 and "'out-0/third.pt' is not what the run has saved" in ended.said
     undone = list(Path("out-0", ARCHIVE).glob("*/while-catching-up/best.pt"))
     assert len(undone) == (division == "--divide=epochs"), "there, the script has trained that model"
+    assert Path("out-0", ARCHIVE).exists() == (division == "--divide=epochs")
     assert Path("out-0/log").read_text().split()[-1] == "8", "a file that the script holds open stays its own"
 
 
-def test_a_file_that_it_replaces_afterward_is_kept_and_named(resume):
-    before, ended = resume("--strategy=allreduce", improves_in=7)
+def test_a_file_that_it_replaces_afterward_without_its_past_is_kept_and_named(resume):
+    before, ended = resume("--strategy=allreduce", improves_in=7, reads_more=True)
     [archive] = Path("out-0", ARCHIVE).iterdir()
     for path in Path().glob("out-0/best.*"):
         assert (archive / path.name).read_bytes() == before[path] != path.read_bytes()

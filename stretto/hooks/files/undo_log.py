@@ -75,6 +75,12 @@ class UndoLog:
                     path.unlink()
             remove_empty_folders(Path(target))
 
+    def drop(self, is_outdated: Callable[[Path], bool]) -> None:
+        """Let these changes stand, without keeping their originals."""
+        for original, path in self._list():
+            if is_outdated(path):
+                original.unlink(missing_ok=True)
+
     def archive_all(self) -> list[Path]:
         """Let the changes stand, and return the new places of the originals."""
         places = {original: self._place_in_archive(path) for original, path in self._list()}

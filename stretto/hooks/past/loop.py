@@ -31,7 +31,7 @@ from .record import BATCH_SIZES, BEGUN_AT, LOSSES, Recorder
 from .replay import Replay
 from .saves import SavedModels
 from .skipping import Skipping
-from .snapshots import has_moving_average, keep_plateaus, keep_statistics
+from .snapshots import keep_plateaus, keep_statistics, list_averages
 from .stand_ins import StandIn
 from .step_calls import StepCalls
 from .verdict import AVERAGED_WEIGHTS, COPIED_WEIGHTS, NO_RECORD, Verdict
@@ -70,6 +70,7 @@ class LoopPast(Past):
         self._replayed_from: int | None = None  # The step at which the present replay has begun.
         self._has_begun = False
         self._has_replayed = False
+        self._awaits_averages = False
         self._while_skipping = ExitStack()
         self._restore_statistics: Callable[[], None] | None = None
 
@@ -169,8 +170,12 @@ class LoopPast(Past):
         self._put_statistics_back()
         restore_plateaus = keep_plateaus(list(self._rank.plateaus))
         yield
+        self._check_averages()
         if self._controller.orders.is_fast_forwarding and self._is_followed:
-            self._restore_statistics = keep_statistics(self._modules, self._rank.backward.scaler)
+            orders = self._controller.orders.latest
+            has_averages = orders.last_full_sync == orders.fast_forward_until
+            averages = list_averages(self._modules, self._rank.trained_ids) if has_averages else []
+            self._restore_statistics = keep_statistics(self._modules, averages, self._rank.backward.scaler)
             if self._replay.find(self._find_position()) is not None:
                 restore_plateaus()
 
@@ -277,11 +282,14 @@ class LoopPast(Past):
         self._calls.forget()
         if not self._copies.mark_all():
             self._verdict.fail(COPIED_WEIGHTS)
-        if self._is_in_lockstep and self._lacks_average():
+        self._awaits_averages = self._is_in_lockstep and bool(list_averages(self._modules, self._rank.trained_ids))
+        if self._averages.has_found and not self._awaits_averages:
             self._verdict.fail(AVERAGED_WEIGHTS)
+        self._check_averages()
 
-    def _lacks_average(self) -> bool:
-        """One in a module comes with the next full sync, if another script has kept training."""
-        if has_moving_average(self._modules, self._rank.optimizers):
-            return not self._controller.orders.latest.has_predecessor
-        return self._averages.has_found
+    def _check_averages(self) -> None:
+        """Those in modules come with the next full sync, if another script trains until then."""
+        orders = self._controller.orders.latest
+        if self._awaits_averages and not orders.has_predecessor:
+            self._verdict.fail(AVERAGED_WEIGHTS)
+        self._awaits_averages &= orders.last_full_sync < self._controller.counter.global_step

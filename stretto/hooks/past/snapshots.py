@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Any
 
-from torch.optim import Optimizer
+from torch import Tensor
 
-from ..script.gradients import parameters_of
 from ..script.modules import Modules
 
 
@@ -26,9 +25,10 @@ def keep_plateaus(schedulers: Sequence[Any]) -> Callable[[], None]:
     return restore
 
 
-def keep_statistics(modules: Modules, scaler: Any) -> Callable[[], None]:
-    """Return a function that does the same for the running statistics of norms, and for a ``GradScaler``."""
-    buffers = [(x, x.clone()) for module in modules if module.is_norm for x in module.buffers.values()]
+def keep_statistics(modules: Modules, averages: Sequence[Tensor], scaler: Any) -> Callable[[], None]:
+    """Return a function that does the same for the statistics of norms, for moving averages and a ``GradScaler``."""
+    statistics = (x for module in modules if module.is_norm for x in module.buffers.values())
+    buffers = [(x, x.detach().clone()) for x in (*statistics, *averages)]
     state = scaler and scaler.state_dict()
 
     def restore() -> None:
@@ -40,7 +40,7 @@ def keep_statistics(modules: Modules, scaler: Any) -> Callable[[], None]:
     return restore
 
 
-def has_moving_average(modules: Modules, optimizers: Sequence[Optimizer]) -> bool:
-    """Return whether the script has changed parameters that no optimizer trains."""
-    trained = set(map(id, parameters_of(optimizers)))
-    return any(id(p) not in trained and one.has_changed(key, p) for one in modules for key, p in one.parameters.items())
+def list_averages(modules: Modules, trained: Container[int]) -> list[Tensor]:
+    """Return the parameters that have changed although no optimizer trains them."""
+    untrained = ((one, key, p) for one in modules for key, p in one.parameters.items() if id(p) not in trained)
+    return [p for one, key, p in untrained if one.has_changed(key, p)]

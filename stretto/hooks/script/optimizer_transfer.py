@@ -14,6 +14,8 @@ from torch.optim import Optimizer
 from ..messages import StateTensor
 from .parts import local_part, plain_parts
 
+SAVED_STEP: Final = "stretto_steps"
+"""A key in the saved parameter groups. SGD counts no steps, and no optimizer counts the skipped ones."""
 _SCHEDULED: Final = ("lr", "momentum", "weight_decay")
 """The script has yet to fast-forward through some steps, in which its own schedule sets these."""
 
@@ -57,7 +59,7 @@ class OptimizerTransfer:
     def _add(self, owner: str, state: dict[Any, Any], left_out: Sequence[str] = ()) -> None:
         for key, value in state.items():
             name = f"state of {owner} {key}"
-            if key in left_out:
+            if key in left_out or key == SAVED_STEP:  # (only a script that has loaded a checkpoint has that)
                 continue
             if type(value) in (int, float):
                 self._tensors[name] = torch.tensor(value, dtype=torch.float64, device="cpu")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext, suppress
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary, ref
 
 from torch.optim import Optimizer
@@ -32,7 +32,7 @@ from .mirrors import keeping_mirrors
 from .model import RankModel
 from .modules import Modules
 from .optimizer_states import count_steps
-from .optimizer_transfer import Companions
+from .optimizer_transfer import SAVED_STEP, Companions
 from .overflows import Overflows
 from .own_state import OwnState
 from .past import Past
@@ -44,8 +44,6 @@ from .unannounced_saves import UnannouncedSaves
 from .work import IntervalTimer, MicroBatchTimer, WorkClock
 
 T = TypeVar("T")
-_SAVED_STEP: Final = "stretto_steps"
-"""A key in the saved parameter groups. SGD counts no steps, and no optimizer counts the skipped ones."""
 
 
 class Rank:
@@ -146,6 +144,11 @@ class Rank:
         return list(self._optimizers)
 
     @property
+    def trained_ids(self) -> set[int]:
+        """The ``id`` of each tensor that an optimizer has trained, also one that the script has dropped since."""
+        return set() if self._model is None else set(self._model.tensors.ids)
+
+    @property
     def is_training(self) -> bool:
         """Whether this process has an optimizer, and takes part in the run."""
         return self._is_linked and bool(self._optimizers) and get_worker_info() is None
@@ -162,7 +165,7 @@ class Rank:
             and not controller.training.recipe.counts_steps
         ):
             for group in state["param_groups"]:
-                group[_SAVED_STEP] = controller.counter.global_step
+                group[SAVED_STEP] = controller.counter.global_step
 
     def _connect(self) -> MachineConnection:
         if self._connection is None:
@@ -297,7 +300,7 @@ class Rank:
             self._empty_steps += 1
 
     def _begin_training(self, optimizer: Optimizer) -> None:
-        counted = max(count_steps(optimizer), *(group.get(_SAVED_STEP, 0) for group in optimizer.param_groups))
+        counted = max(count_steps(optimizer), *(group.get(SAVED_STEP, 0) for group in optimizer.param_groups))
         seen = self._controller.counter.global_step + self._empty_steps
         self._has_loaded_state = counted > seen or (seen == 0 and any(optimizer.state.values()))
         self._controller.counter.begin_training(loaded_steps=counted if counted > seen else None)

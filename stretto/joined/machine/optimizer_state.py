@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from stretto.hooks.messages import StateTensor
+from stretto.hooks.script.optimizer_transfer import SAVED_STEP
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.ports import Script
 from stretto.joined.protocol.state_transfer import pack_buckets
@@ -32,7 +33,8 @@ def copy_to(script: Script, memory: SharedMemory, state: OptimizerState) -> bool
         for name, view in views.items():
             view.copy_(tensors[name])
         script.copy_state(offsets, writes=False)
-    return set(script.list_optimizer_state()) == set(state.entries) and script.is_waiting
+    expected = {x for x in state.entries if not x.name.endswith(SAVED_STEP)}  # (earlier releases have saved that)
+    return set(script.list_optimizer_state()) == expected and script.is_waiting
 
 
 def _lay_out(

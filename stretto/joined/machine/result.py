@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import shutil
 import tempfile
 import threading
 import time
@@ -180,7 +181,7 @@ class MachineResult:
         if caught_up_at not in (None, self._updated_at) and _have_like_files(script.machine, leader, config):
             self._updated_at = caught_up_at
             self._source = leader.label
-            arguments = (self._service, script, caught_up_at)
+            arguments = (self._service, script, config, caught_up_at)
             self._updating = threading.Thread(target=self._fetch_missed, args=arguments, daemon=True)
             script.set_fetching(True)
             self._updating.start()
@@ -189,7 +190,9 @@ class MachineResult:
     def _is_updating(self) -> bool:
         return self._updating is not None and self._updating.is_alive()
 
-    def _fetch_missed(self, service: FileService, script: RunningScript, caught_up_at: float) -> None:
+    def _fetch_missed(
+        self, service: FileService, script: RunningScript, config: RunConfig, caught_up_at: float
+    ) -> None:
         folder = Path(script.undo_log.config.root)
         open_files = list_open_files()
 
@@ -198,15 +201,18 @@ class MachineResult:
             is_newer = path.is_file() and path.stat().st_mtime >= caught_up_at
             return not is_newer and path not in open_files and path.parent.exists()
 
+        # A script with its past has replaced only what the leader's replaces too.
+        has_past = division_of(config).fast_forwards and not script.has_false_past
+        declined = Path(script.undo_log.config.archive, f"{OWN}outdated" if has_past else "")
         try:
-            service.fetch(
-                lambda: self._source, folder, may_replace=may_replace, declined=Path(script.undo_log.config.archive)
-            )
+            service.fetch(lambda: self._source, folder, may_replace=may_replace, declined=declined)
         except (OSError, StrettoError) as e:
             logger.warning(
                 f"machine {script.machine} lacks what the leader has saved while it caught up ({e}). It trains on"
             )
         finally:
+            if has_past:
+                shutil.rmtree(declined, ignore_errors=True)
             script.set_fetching(False)
 
     # The end

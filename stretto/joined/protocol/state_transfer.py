@@ -109,7 +109,7 @@ def plan_buffer_buckets(
     Only those ``scripts`` are sources that have lost the fewest steps. One that has restarted, begun from other weights
     or diverged was given the run's weights, but its moving average remembers its own for thousands of steps.
     """
-    lost = {label: (one.missed, one.dropped) for label, one in scripts.items()}
+    lost = {label: (one.missed, one.admitted_at, one.dropped) for label, one in scripts.items()}
     by_name: dict[str, dict[int, StateTensor]] = {}
     for label, tensors in offers.items():
         for x in tensors:

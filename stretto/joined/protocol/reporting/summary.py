@@ -33,7 +33,7 @@ def describe_end(statuses: Sequence[Status], state: RunState, config: RunConfig)
         f"the result is that of machine {final.name}, whose command has run in {final.folder}",
     ]
     if final.has_false_past:
-        lines.append("that script may have a wrong best model or history since its restart; its warning says why")
+        lines.append("the result may have a wrong best model or history; a warning after the restart says why")
     if division_of(config).has_shards:  # The tally of shared steps says all that is missing.
         lines += _describe_lacking_steps(final, finished, state, config)
     if others or (len(holders) < config.machines and _has_unnamed_end(final, state, config)):
