@@ -174,6 +174,12 @@ def add_fractions(offers: Offers) -> float:
     return 1.0 if math.isclose(fraction, 1) else fraction
 
 
+def find_coverage(offers: Offers) -> float:
+    """Return how much of the step's samples the sum has. One whole batch of a plain loop has all."""
+    is_whole = any(offer.is_whole and offer.fraction and not offer.count for offer in offers.values())
+    return 1.0 if is_whole else add_fractions(offers)
+
+
 def find_denominator(offers: Offers) -> float:
     """Return what the sum is divided by. If samples are missing, the result is a mean over the others."""
     tokens = [offer.tokens for offer in offers.values() if offer.tokens is not None]

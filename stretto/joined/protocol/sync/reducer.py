@@ -216,7 +216,7 @@ def _count(state: RunState, verdict: contributions.Verdict) -> RunState:
     if not contributions.have_same_inputs(offers):
         reasons.append(because(Cause.UNEQUAL_INPUTS, step))
     reduced = events.StepReduced(
-        step, max(offer.turns for offer in offers.values()), min(1.0, contributions.add_fractions(offers))
+        step, max(offer.turns for offer in offers.values()), contributions.find_coverage(offers)
     )
     return apply(state, *map(events.DeviationFound, reasons), *_compare_choices(state, step, offers), reduced)
 
