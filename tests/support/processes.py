@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import faulthandler
 import gc
+import hashlib
 import os
 import select
 import signal
@@ -284,6 +285,9 @@ def warm_up() -> None:
     torch.set_num_threads(1)
     torch.optim.SGD([torch.zeros(1, requires_grad=True)], 0.1).step()
     "localhost".encode("idna")
+    # OpenSSL takes a write lock at the first use of each digest. A fork may inherit a read lock that is never released.
+    for name in hashlib.algorithms_guaranteed:
+        hashlib.new(name)
 
 
 def _fork(rank: int, env: Mapping[str, str], function: Callable[..., Any], args: Sequence[Any]) -> _Child:
