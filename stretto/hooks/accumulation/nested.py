@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import copy
 from collections import UserDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import is_dataclass
 from typing import Any, Final
 
@@ -33,13 +33,25 @@ def _items(tree: Any) -> list[tuple[Any, Any]] | None:
     return None
 
 
-def leaves(tree: Any) -> Iterator[Any]:
-    """Yield all that is no container, in the order of :func:`map_leaves`."""
-    if (items := _items(tree)) is None:
-        yield tree
-        return
-    for _, child in items:
-        yield from leaves(child)
+def leaves(tree: Any) -> list[Any]:
+    """Return all that is no container, in the order of :func:`map_leaves`."""
+    found: list[Any] = []
+    _collect((tree,), found)
+    return found
+
+
+def _collect(trees: Iterable[Any], found: list[Any]) -> None:
+    """Each call with a stand-in comes here, so the usual types go first."""
+    for tree in trees:
+        kind = type(tree)
+        if kind is tuple or kind is list:
+            _collect(tree, found)
+        elif kind is dict:
+            _collect(tree.values(), found)
+        elif issubclass(kind, _COMMON_LEAVES) or (items := _items(tree)) is None:
+            found.append(tree)
+        else:
+            _collect((child for _, child in items), found)
 
 
 def map_leaves(function: Callable[[Any], Any], tree: Any) -> Any:

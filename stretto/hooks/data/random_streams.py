@@ -11,6 +11,7 @@ meanwhile, so that it can take over.
 from __future__ import annotations
 
 import copy
+import ctypes
 import multiprocessing
 import os
 import random
@@ -81,7 +82,8 @@ def _read_seed() -> int:
 
 
 def _digest_state() -> int:
-    return hash(tuple(torch.get_rng_state()[8:].view(torch.int64).tolist()))
+    state = torch.get_rng_state()
+    return hash(ctypes.string_at(state.data_ptr() + 8, state.nbytes - 8))
 
 
 class RandomStreams:
