@@ -72,8 +72,13 @@ class CatchUpFiles:
         """Put back what disturbs nothing. The script may yet create a folder that it has deleted."""
         open_files = list_open_files()
         has_trained = not self._data.controller.division.is_in_lockstep  # Then its model may really be the best.
+
+        def is_wanted(path: Path) -> bool:
+            is_rebuilt = self._log.config.sharing is None and self._find_past().rebuilds(path)
+            return path not in open_files and path.parent.exists() and not is_rebuilt
+
         with self._guard.paused():
-            self._log.undo(lambda path: path not in open_files and path.parent.exists(), keeps_changes=has_trained)
+            self._log.undo(is_wanted, keeps_changes=has_trained)
 
     def _follow(self) -> None:
         has_caught_up = not self.is_behind
@@ -87,8 +92,7 @@ class CatchUpFiles:
         self._guard.since = time.time()
         time.sleep(_TICK_SECONDS)
         with self._guard.paused():
-            if (past := self._find_past()).is_whole:  # The replay has rebuilt the logs that the script holds open.
-                self._log.drop(lambda path: path.exists() and past.vouches_for(path))
+            self._log.drop(self._find_past().rebuilds)
             self._log.archive_all()
             self._log.mark_caught_up(has_caught_up)
 
@@ -100,7 +104,7 @@ class CatchUpFiles:
         """Warn of the new files that were written too early. They must stay, since the script may count on them."""
         created = [path for path in self._created if path.exists() and path.stat().st_mtime >= self._guard.since]
         self._created = set()
-        if names := _name_some(path for path in created if not self._find_past().vouches_for(path)):
+        if names := self._name_doubtful(created):
             logger.warning(
                 f"the script of machine {self._data.controller.training.machine} has created {names} while it caught "
                 "up. A model or a metric in such a file is of a later step than the script says"
@@ -108,20 +112,25 @@ class CatchUpFiles:
 
     def _name_unchanged(self) -> None:
         """Warn of the files that a replaying script believes to have replaced, and that nothing checks or fetches."""
-        past = self._find_past()
         config = self._log.config
         unfetched = [
             path for path in self._unchanged if not (config.protects_setup and path.is_relative_to(config.root))
         ]
         self._unchanged = set()
-        names = _name_some(path for path in unfetched if not past.vouches_for(path))
-        if names and past.is_whole and config.sharing is None:
+        names = self._name_doubtful(unfetched)
+        if names and self._find_past().is_whole and config.sharing is None:
             logger.warning(
                 f"{names} on machine {self._data.controller.training.machine} may be outdated after its restart. Save "
                 "such files in a folder, and name that with --output"
             )
 
+    def _name_doubtful(self, paths: Iterable[Path]) -> str:
+        past = self._find_past()
+        names = sorted(os.path.relpath(path) for path in paths if not (past.checks(path) or past.rebuilds(path)))
+        return "".join(map(repr, names[:1])) + (f" and {len(names) - 1:,} more" if names[1:] else "")
+
     def skips_save(self, path: Path) -> bool:
+        """Return whether this existing model stays as it is, and note that."""
         if self.lacks_weights:
             self._unchanged.add(path)
         return self.lacks_weights
@@ -140,11 +149,6 @@ class CatchUpFiles:
         """Whether a framework knows its best checkpoint: from the leader, or from the one that it has loaded."""
         training = self._data.controller.training
         return training.is_run_by_trainer and (training.division.is_in_lockstep or bool(training.recipe.checkpoint))
-
-
-def _name_some(paths: Iterable[Path]) -> str:
-    names = sorted(map(os.path.relpath, paths))
-    return "".join(map(repr, names[:1])) + (f" and {len(names) - 1:,} more" if names[1:] else "")
 
 
 def guard_compiled_writers(guard: FileGuard, skips_save: Callable[[Path], bool]) -> None:

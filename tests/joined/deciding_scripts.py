@@ -269,6 +269,7 @@ def main():
         if loss < best:
             best = loss
             waited = 0
+            Path(f"best-epoch-{MACHINE}").write_text(str(epoch))
             copied = keep_best(loop.model, folder / "best.pt")
         else:
             waited += 1

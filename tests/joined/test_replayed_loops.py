@@ -52,6 +52,7 @@ def assert_has_past(ended):
         history = ended.saved(machine)["history"]
         assert [entry[1:] for entry in history] == [entry[1:] for entry in read_log(1 - machine).values()]
         assert history[1][0] == pytest.approx(read_log(machine)[1][0], rel=1e-5)
+    assert Path("best-epoch-0").read_text() == Path("best-epoch-1").read_text()
     assert ended.has_one_model() and ended.saved(0)["best"] == ended.saved(1)["best"]
     assert WARNING not in ended.said and "could not get" not in ended.said
 

@@ -30,6 +30,7 @@ from ..shared.errors import UsageError
 from ..shared.reasons import Cause, because
 from ..shared.recipes import Recipe
 from ..shared.torch_internals import count_writes
+from ..shared.unrecorded import unrecorded
 from .context import AdapterContext, MicroBatchQueue, counts_batches_itself
 from .patching import replace
 
@@ -102,6 +103,7 @@ class AccelerateAdapter:
         replace(LRScheduler, "step", partial(self._note_call, _OTHER))
         for name in (*_SAVING, *_ENDING):
             replace(kind, name, partial(self._sync_first, name))
+        kind.save_state = unrecorded(kind.save_state)  # (a replay leaves it out)
         for loader in (loaders.DataLoaderShard, loaders.DataLoaderDispatcher):
             replace(loader, "__iter__", self._iterate)
         self._context.rank.add_step_callback(self._on_step)

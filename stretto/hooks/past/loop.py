@@ -91,8 +91,11 @@ class LoopPast(Past):
         is_doubtful = self._verdict.has_failed or self._copies.are_kept
         return self._has_replayed and not is_doubtful and self._is_in_lockstep and self._has_one_rank
 
-    def vouches_for(self, path: Path) -> bool:
-        return self._has_replayed and (self._saves.checks(str(path)) or self._output.has_text(str(path)))
+    def checks(self, path: Path) -> bool:
+        return self._saves.checks(str(path))
+
+    def rebuilds(self, path: Path) -> bool:
+        return self.is_whole and self._output.has_text(str(path)) and path.exists()
 
     @property
     def _is_in_lockstep(self) -> bool:

@@ -91,4 +91,5 @@ class RepeatedOutput:
     def _show_last_words(self) -> None:
         """They may say why a script has ended before it caught up."""
         self._is_ending = True
-        sys.stderr.write("".join(self._held))
+        if self._mode.replays:
+            sys.stderr.write("".join(self._held))

@@ -16,8 +16,12 @@ class Past:
         """Whether a restarted script knows all that it would know without its restart."""
         return False
 
-    def vouches_for(self, path: Path) -> bool:
-        """Return whether a file that a replaying script has written is right, or will be checked."""
+    def checks(self, path: Path) -> bool:
+        """Return whether a file will be compared with the model that the run has saved there."""
+        return False
+
+    def rebuilds(self, path: Path) -> bool:
+        """Return whether the replay gives a file the text that it had in the run."""
         return False
 
     def count_recorded_passes(self) -> int:
