@@ -148,6 +148,7 @@ class Arrival(Message):
         loss, loss_weight: the mean loss of its steps since the last arrival, and their work in whole steps.
         trained: the names of the tensors that were not frozen since the last arrival.
         rates: the script's own, whatever :class:`Resume` has put in their place.
+        optimizers_since: the first step by whose end its newest optimizer had been called.
         used_rate: the learning rate of the first parameter group that was trained since the last arrival, inside its
             latest step.
         ignores_factor: whether an optimizer is of a kind that gets no default factor on its learning rate.
@@ -187,6 +188,7 @@ class Arrival(Message):
     copy_seconds: float = 0.0
     trained: list[str] = field(default_factory=list)
     rates: Rates = field(default_factory=dict)
+    optimizers_since: int = 0
     data: DataState = field(default_factory=DataState)
     frozen: str = ""
     has_loaded_state: bool = False

@@ -84,6 +84,7 @@ class Rank:
         self._optimizers = WeakKeyDictionary[Optimizer, int]()
         self._created = 0
         self._calls = 0
+        self._optimizers_since = 0
         self._parameter_sets: dict[tuple[int, int], ParameterSet] = {}
         self._rates: dict[str, list[Any]] = {}
         self._latest: Callable[[], Optimizer | None] = lambda: None
@@ -285,6 +286,8 @@ class Rank:
         number = self._optimizers[optimizer]
         key = number, next((id(p) for group in optimizer.param_groups for p in group["params"]), 0)
         if key not in self._parameter_sets:
+            if (number, 0) not in self._parameter_sets.values():
+                self._optimizers_since = self._controller.counter.global_step + 1
             self._parameter_sets[key] = ParameterSet(number, sum(other == number for other, _ in self._parameter_sets))
         return self._parameter_sets[key]
 
@@ -522,6 +525,7 @@ class Rank:
             history=self.history.describe(is_in_step=is_in_step) if self._connect().rank == 0 else None,
             record=self.past.pack(),
             rates=rates,
+            optimizers_since=self._optimizers_since,
             data=self._data.describe(),
             has_loaded_state=self._has_loaded_state,
             lacks_past=self.own_state.lacks_past,

@@ -274,6 +274,7 @@ class RunningScript:
             idle=sorted({slot.tensor for slot in self._holders} - trained),
             optimizers=frozenset(map(optimizer_of, trained)),
             rates={name: rates for arrival in reversed(arrivals) for name, rates in arrival.rates.items()},
+            optimizers_since=first.optimizers_since,
             data=first.data,
             frozen=frozen.pack(arrival.frozen for arrival in distinct) if is_first else b"",
             has_loaded_state=any(arrival.has_loaded_state for arrival in arrivals),

@@ -71,6 +71,7 @@ class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
     new: list[tuple[Slot, int]] = []
     idle: list[str] = []
     optimizers: frozenset[str] = frozenset()
+    optimizers_since: int = 0
     rates: Rates = {}
     data: DataState = DataState()
     frozen: bytes = b""

@@ -74,7 +74,7 @@ def test_a_loop_stops_in_its_own_epoch_with_its_own_best_model(tmp_path):
         assert "the model is that of one machine" in lab.output and "may have a wrong" not in lab.output
         lab.check_nothing_runs("ef")
 
-    subprocess.run([*command, "alone"], cwd=home, check=True)
+    subprocess.run([*command, "alone"], cwd=home, env=os.environ | {"OMP_NUM_THREADS": "1"}, check=True)
     joined, alone = (json.loads((home / name / "result.json").read_text()) for name in ("out", "alone"))
     print(joined, alone)
     assert joined == pytest.approx(alone, rel=1e-4)

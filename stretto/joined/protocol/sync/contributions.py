@@ -48,10 +48,11 @@ class Verdict(NamedTuple):
 def find_work(offers: Offers, state: AllReduceState) -> dict[int, Proceed]:
     """Return who must first compute which further micro-batches: those of lost machines, then the suspect ones."""
     fastest_first = sorted(offers, key=lambda machine: (-offers[machine].fraction, machine))
+    if not all(offer.count for offer in offers.values()):  # These are slices, for which a whole batch makes up.
+        able = [machine for machine in fastest_first if offers[machine].can_recompute and not offers[machine].count]
+        return dict.fromkeys(able[:1], Proceed(recompute=(0,))) if find_coverage(offers) < 1 else {}
     if not all(offer.can_recompute for offer in offers.values()):
         return {}
-    if not all(offer.count for offer in offers.values()):  # These are slices, for which a whole batch makes up.
-        return {fastest_first[0]: Proceed(recompute=(0,))} if add_fractions(offers) < 1 else {}
     covered = {index for offer in offers.values() for index in offer.micro_batches}
     if missing := sorted(set(range(min(offer.count for offer in offers.values()))) - covered):
         takers = fastest_first[: len(missing)]
