@@ -43,16 +43,20 @@ def test_a_replacement_gets_the_files_of_a_machine_with_its_share(shares, source
     assert attendance.find_source(2, silent("stepping stepping starting"), TRAINED, config).machine == source
 
 
-@pytest.mark.parametrize(("is_unannounced", "admitted"), [(False, {1}), (True, set())])
-def test_no_script_is_admitted_at_an_unannounced_save(is_unannounced, admitted):
+@pytest.mark.parametrize(
+    ("leading", "admitted"),
+    [({"optimizers_since": 22}, {1}), ({"optimizers_since": 23}, set()), ({"is_unannounced": True}, set())],
+    ids=str,
+)
+def test_no_script_is_admitted_before_a_new_optimizer_or_at_an_unannounced_save(leading, admitted):
     replicas = {
         0: ReplicaProgress(state=ReplicaState.ACTIVE, round=9),
         1: ReplicaProgress(state=ReplicaState.FAST_FORWARDING, round=9),
     }
-    sharing = Sharing(assignments=(Assignment(0, (1.0, 0.0)),), machines=2)
+    sharing = Sharing(assignments=(Assignment(0, (1.0, 0.0)),), machines=2, has_own_loop=True)
     state = replace(TRAINED, global_step=20, replicas=replicas, sharing=sharing)
     data = DataState(division=SLICES, recipe=Recipe(slices=8))
-    reports = Report(steps=3, data=data, is_unannounced=is_unannounced), Report(steps=3, data=data)
+    reports = Report(steps=3, data=data, **leading), Report(steps=3, data=data)
     statuses = [Status(label=m, machine=m, state="waiting", global_step=23 - m, report=reports[m]) for m in (0, 1)]
     division = division_of(RunConfig(options=Options(), machines=2, division=SLICES))
     assert division.plan(state, statuses, find_participants(statuses, state), {}).admitted == admitted
