@@ -13,6 +13,7 @@ from zlib import crc32
 from torch import Tensor
 
 from ..shared.checksum import checksum
+from ..shared.unrecorded import unrecorded
 from .modules import Contents, Modules
 from .parts import local_part, plain_parts
 from .tensors import TrainedTensors
@@ -57,6 +58,7 @@ class FinalModel:
     def _on_dropped(self, name: str) -> None:
         self._add([(name, self._bare.pop(name))])
 
+    @unrecorded
     def _add(self, tensors: Iterable[tuple[str, Tensor]]) -> None:
         if self._pid != os.getpid() or hasattr(sys, "last_value"):  # (after a crash, the device may never answer)
             self._checksums.append(None)

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from ..shared.checksum import checksum
 from ..shared.torch_internals import NormBase, own_buffers, own_children, own_parameters, unsaved_buffer_names
+from ..shared.unrecorded import unrecorded
 from .parts import local_part, plain_parts
 
 _SAMPLE_NUMEL: Final = 1 << 16
@@ -111,6 +112,7 @@ def _follow_parameters(module: nn.Module) -> Callable[[], Mapping[str, Tensor | 
     return lambda: {} if (found := living()) is None else own_parameters(found)
 
 
+@unrecorded
 def fingerprint(x: Tensor, numel: int = _SAMPLE_NUMEL) -> list[int]:
     """Return checksums of evenly spaced elements, so that a large frozen model costs little; none if unreadable."""
     try:

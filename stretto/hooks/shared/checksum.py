@@ -14,7 +14,6 @@ import torch
 from torch import Tensor
 
 from .dtypes import byte_view
-from .unrecorded import unrecorded
 
 _ROW: Final = 4096
 _WORD_DTYPES: Final = {1: torch.int8, 2: torch.int16}
@@ -23,7 +22,6 @@ _ROWS_AT_ONCE_ON_CPU: Final = 64
 _ROWS_AT_ONCE_ON_GPU: Final = 1024
 
 
-@unrecorded
 def checksum(x: Tensor) -> int:
     """Return 32 bits that depend on each element and on its position.
 
