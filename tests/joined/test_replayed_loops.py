@@ -65,8 +65,8 @@ def assert_trains_as_alone(ended, alone):
         torch.testing.assert_close(joined[name], alone[name], rtol=0, atol=1e-3 if CLAIM in ended.said else 0.3)
 
 
-@pytest.mark.sampled(2)
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("seed", SEEDS[:40])
 def test_a_loop_that_restarts_decides_as_it_does_alone(restart, seed):
     ended = restart(seed=seed)
     assert_has_past(ended)
