@@ -199,9 +199,9 @@ class GradientExchange:
             return {}
         work = self._controller.work
         groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
+        sliced = self._data.slices.latest if work.plan is None else work.sliced
         return {
-            "is_whole": work.has_whole_batch
-            or (self._data.slices.latest if work.plan is None else work.sliced) is None,
+            "is_whole": work.has_whole_batch or sliced is None,
             "rates": tuple(float(group.get("lr") or 0) for group in groups),
             "factors": work.factors,
         }

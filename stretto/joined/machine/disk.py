@@ -117,9 +117,8 @@ class ThisDisk(Disk):
         history = self.history if fast_forwards else self._kept.history_with_past(state.round)
         header = replace(saved.header, machine=self._machine, names=names, buffers=buffers, history=history)
         reads = [piece for piece in self.record.after(-1) if piece.global_step <= state.global_step]
-        return SavedRun(replace(header, reads=reads), saved.tensors).with_optimizer_state(
-            self._kept.optimizer_at(state.global_step)
-        )
+        optimizer = self._kept.optimizer_at(state.global_step)
+        return SavedRun(replace(header, reads=reads), saved.tensors).with_optimizer_state(optimizer)
 
     def _snapshot_if_better(self, state: RunState) -> SavedRun | None:
         """A slightly older state that is complete is worth more, unless it does not know that a training has ended."""
