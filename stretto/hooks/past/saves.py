@@ -40,9 +40,7 @@ class SavedModels:
 
     def install(self) -> None:
         replace(torch.serialization, "save", self._save)
-        replace(torch.serialization, "load", self._load)
         torch.save = torch.serialization.save  # (pickle finds a function only if both names agree)
-        torch.load = torch.serialization.load
         when_imported("safetensors.torch", lambda module: replace(module, "save_file", self._save))
         when_imported("safetensors.torch", lambda module: replace(module, "load_file", self._load))
 
@@ -51,6 +49,7 @@ class SavedModels:
 
     def begin_checking(self) -> None:
         sys.addaudithook(self._on_event)
+        sys.addaudithook(self._on_open)
         atexit.register(lambda: self._check(list(self._expected)))
         os.register_at_fork(after_in_child=self._expected.clear)
 
@@ -77,13 +76,20 @@ class SavedModels:
         if event != "shutil.copyfile":
             self._expected.pop(source, None)
 
-    @unrecorded
+    def _on_open(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "open" and arguments[2] & os.O_ACCMODE == os.O_RDONLY:
+            self._before_read(arguments[0])
+
     def _load(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if self._expected:
-            path = _find_path(args[0] if args else kwargs.get("f", kwargs.get("filename")))
-            self._check([path] if path in self._expected else [])
+        """safetensors raises no audit event."""
+        self._before_read(args[0] if args else kwargs.get("filename"))
         return original(*args, **kwargs)
 
+    def _before_read(self, name: object) -> None:
+        if self._expected and self._mode.is_in_loop and (path := _find_path(name)) in self._expected:
+            self._check([path])
+
+    @unrecorded
     def _check(self, paths: list[str]) -> None:
         if self._mode.replays or not paths:
             return
