@@ -15,6 +15,8 @@ from test_joined_runs import join as join
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 FILE = deciding_scripts.__file__
 WARNING = "may have a wrong best model or history"
+BEST_STEP = 48
+"""A script that fails here misses its best model, however soon it is back."""
 OUTPUT = "--output=out-{machine}"
 
 
@@ -106,7 +108,7 @@ def test_a_replay_keeps_statistics_and_random_numbers_and_compiled_graphs(restar
 @pytest.mark.parametrize(
     ("changes", "cause"),
     [
-        ({"keeps": "copy"}, "its copy of the weights is from a later step"),
+        ({"keeps": "copy", "failure_at": BEST_STEP}, "its copy of the weights is from a later step"),
         ({"twist": "average"}, "its moving average lacks"),
         ({"twist": "other reads"}, "reads other tensors"),
         ({"twist": "large read"}, "was not recorded"),
@@ -120,7 +122,7 @@ def test_a_script_that_cannot_get_its_past_says_so_and_the_run_makes_no_claim(re
 
 
 def test_a_script_that_lacks_its_best_file_leaves_the_result_to_one_that_has_it(restart):
-    said = restart("--divide=auto", twist="pickles").said
+    said = restart("--divide=auto", twist="pickles", failure_at=BEST_STEP).said
     assert "'out-1/best.pickle' on machine 1 may be outdated" in said
     assert "'out-1/best.pt' is not what the run has saved" in said
     assert "the result is that of machine 0" in said and f"the result {WARNING}" not in said
