@@ -159,6 +159,7 @@ class LossCheck:
     def on_step(self) -> None:
         if self._is_paused:
             return
+        self._skips.on_step()
         if self._batches.thread != self._thread:  # (it reads ahead, so its batches do not tell the turns)
             self._turn = 0
         if self._steps_left and self._batches.thread is not None:

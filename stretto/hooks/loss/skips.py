@@ -12,18 +12,24 @@ _PATIENCE: Final = 5
 
 
 class SkippedSlices:
-    """Counts the slices until the first one has a backward pass."""
+    """Counts the slices until the first one has a backward pass, or a step."""
 
     def __init__(self) -> None:
         self._drawn = 0
         self._passes: dict[object, Pass] = {}  # That of the first slice of each source.
+        self._has_slice = False
         self.has_trained = False
 
     def on_backward(self, batch: Batch) -> None:
         self.has_trained |= batch.sliced is not None
 
+    def on_step(self) -> None:
+        """A script that gets its gradients from ``autograd.grad()`` makes no backward pass."""
+        self.has_trained |= self._has_slice
+
     def on_batch(self, current: Pass, batch: Batch, micro_batches: int) -> None:
-        if self.has_trained or batch.sliced is None:
+        self._has_slice = batch.sliced is not None
+        if self.has_trained or not self._has_slice:
             return
         self._drawn += 1
         first = self._passes.setdefault(current.source, current)
