@@ -108,6 +108,7 @@ class Fate:
         self.step = 0
         self.restarted_at = self._read(MACHINE)
         self._together = 0
+        self._ahead = 0
         self._deaths = 0
         self._file = os.open(f"step-{MACHINE}", os.O_WRONLY | os.O_CREAT)
 
@@ -129,8 +130,9 @@ class Fate:
         if is_due and T.victims[deaths : deaths + 1] == (int(MACHINE),):
             Path(f"died-{deaths}").touch()
             os._exit(1)
-        if lead > 2 and deaths:
-            time.sleep(0.1)
+        self._ahead = self._ahead + 1 if lead > 2 and deaths else 0
+        if self._ahead:  # (the pauses grow, so that the other script comes back in time on a busy machine too)
+            time.sleep(min(2.0, 0.05 * 1.04**self._ahead))
 
 
 def make_rows(count):

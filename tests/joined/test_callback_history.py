@@ -89,14 +89,21 @@ def test_a_resume_ends_like_the_script_alone_also_on_a_machine_without_its_files
 
 
 @pytest.mark.proof
+def test_a_loop_that_sets_its_rate_by_its_evaluations_resumes_with_that_rate(train, saved_runs):
+    assert train("plain", ALL_REDUCE, "--restarts=0", steps=80, ends_at=53, by_hand=True).code == 1
+    ended = train("plain", ALL_REDUCE, steps=80, by_hand=True)
+    assert ended.code == 0 and "saved state" in ended.said and SAME_MODEL in ended.said
+    assert_same_result(alone("plain", steps=80, by_hand=True), ended.saved(0), ended.saved(1))
+
+
+@pytest.mark.proof
 @pytest.mark.parametrize(
     ("loop", "arguments", "name"),
     [
         ("trainer", {"place": "memory"}, "KeepBest.keeper.kept"),
         ("lightning", {"place": "outside"}, "best-"),
-        ("plain", {"by_hand": True}, "the variables from which the script sets its learning rates"),
     ],
-    ids=["memory", "outside", "by hand"],
+    ids=["memory", "outside"],
 )
 def test_what_cannot_be_copied_is_named_and_withdraws_the_claim(train, saved_runs, loop, arguments, name):
     assert train(loop, ALL_REDUCE, "--restarts=0", steps=80, ends_at=53, **arguments).code == 1

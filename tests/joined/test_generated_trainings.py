@@ -188,7 +188,8 @@ def test_an_early_sum_counts_unless_the_script_changes_its_gradients_afterward(c
     both = compare(loop=loop, twist=twist)
     both.assert_equal()
     early, late = (both.said.count(f"0| sum, early: {value}") for value in (True, False))
-    assert (early, late) == (2, 12) if twist else early > late == 2
+    first = 4 if loop == "plain" else 2  # (all machines compute the first two steps of such a loop in full)
+    assert (early, late) == (2, 12) if twist else early > late == first
 
 
 @pytest.mark.proof
@@ -281,7 +282,9 @@ def test_an_accelerate_loop_that_ends_inside_an_epoch_saves_one_model(compare):
 
 
 @pytest.mark.proof
-def test_the_advised_options_keep_the_division(compare):
+def test_the_advised_options_keep_the_division(compare, monkeypatch):
+    """Only a loop whose saves go unseen needs advice, as one with several ranks does."""
+    monkeypatch.setattr("stretto.hooks.script.rank.UnannouncedSaves", lambda *_: None)
     changes = {"loop": "plain", "accumulate": 1, "last_step": 30}
     said = compare("--divide=steps", "--strategy=diloco", **changes).said
     again = compare(*shlex.split(re.search("name it: (.*)", said)[1]), **changes)
