@@ -47,6 +47,7 @@ class Gradients(Message):
         seconds: how long it has computed since the last exchange. An early offer expects as long as the last one.
         deviation: why it does not train as it does alone.
         inputs: from a plain loop now and then, a number for each micro-batch, on which all machines must agree.
+        seed: what the script has given to ``torch.manual_seed()``.
         is_whole: with slices, whether its batch was not cut, as one that its loader has read ahead.
         rates, factors: with slices, its learning rates, and the factors in its loss that do not follow the size of
             the slice. None stands for one that does. The machines must agree on both.
@@ -77,6 +78,7 @@ class Gradients(Message):
     seconds: float = 0.0
     deviation: Reason | None = None
     inputs: tuple[float, ...] = ()
+    seed: int = 0
     is_whole: bool = False
     rates: tuple[float, ...] = ()
     factors: tuple[float | None, ...] = ()
@@ -112,6 +114,7 @@ class Proceed(Message):
         checks: the machines that are in doubt.
         loss: the loss of the whole step.
         scaler: the state that all scalers adopt. The result is scaled by it.
+        seed: for the random numbers of the optimizers, if the gradients are reduced.
         needs_sync: stop at a sync point after this step.
     """
 
@@ -120,4 +123,5 @@ class Proceed(Message):
     checks: tuple[int, ...] = ()
     loss: float = 0.0
     scaler: ScalerState | None = None
+    seed: int | None = None
     needs_sync: bool = False

@@ -69,7 +69,9 @@ def install() -> None:
 
     _call_after(Optimizer, on_optimizer)
     _call_after(Optimizer, lambda _: data.on_optimizer(), ["__init__"])  # not by load_state_dict()
+    _call_after(Optimizer, lambda _: modules.uses.watch_calls(), ["__init__"])
     _call_after(nn.Module, modules.add)
+    _call_after(nn.Module, modules.uses.add, ["__setstate__"])  # a copy
     _call_after(nn.Module, data.on_module)
     for scheduler in (LRScheduler, SequentialLR):  # (the latter does not call the constructor of the former)
         _call_after(scheduler, schedules.add, ["__init__"])

@@ -247,6 +247,13 @@ class Read(Message):
 
 
 @dataclass(frozen=True)
+class DigestWeights(Message):
+    """Answer with the ``checksum`` of all trained tensors, or with None if they are not finite."""
+
+    checksum: int | None = None
+
+
+@dataclass(frozen=True)
 class WriteState(Message):
     """Write the bytes of these tensors to these offsets."""
 
@@ -322,6 +329,7 @@ Order: TypeAlias = (
     Write
     | Add
     | Read
+    | DigestWeights
     | WriteState
     | ReadState
     | RestoreStatistics

@@ -1,5 +1,7 @@
 """One rank sends the buckets of its device during the backward pass."""
 
+import threading
+
 import pytest
 import torch
 from support.devices import DEVICE, in_fork, standin_only
@@ -35,12 +37,67 @@ def test_early_buckets_have_the_bits_of_late_ones_and_are_sent_again_after_an_ed
 
 
 @standin_only
+@pytest.mark.parametrize("buckets", [8, 40])
 @in_fork
-def test_an_early_send_waits_a_few_times_for_each_bucket_and_not_for_each_tensor():
+def test_the_script_waits_for_its_device_only_after_its_backward_pass_however_many_buckets_it_has(buckets):
     from support import standin
 
+    tiles.BUCKETS = buckets
     rank = warm_rank(4, count=150)
     rank.step()
+    waits = []
     with standin.count() as counts:
-        offer = rank.step()
-    assert offer.overlap and counts.calls["wait"] <= 3 * len(offer.tiles[0]) + 2, counts.places
+        offer = rank.step(after_backward=lambda: waits.append(counts.calls["wait"]))
+    assert offer.overlap and len(offer.tiles[0]) == buckets
+    assert waits == [0] and counts.calls["side_wait"] == 2 * buckets
+    for_uploads = (buckets - 1) // 8  # (they bound the pinned memory)
+    assert counts.calls["wait"] == 3 + for_uploads, counts.places
+
+
+class Layer(torch.autograd.Function):
+    """Its backward pass is one long kernel."""
+
+    @staticmethod
+    def forward(context, x, weight, queue):
+        context.weight = weight
+        context.queue = queue
+        return x + 0
+
+    @staticmethod
+    def backward(context, gradient):
+        context.queue.pause()
+        return gradient, context.weight.detach().clone(), None
+
+
+@standin_only
+@pytest.mark.parametrize("finished", [0, 4, 7])
+@in_fork
+def test_if_the_host_runs_ahead_each_bucket_leaves_when_the_device_has_finished_it(finished):
+    from support import standin
+
+    tiles._MIN_BUCKET_NUMEL = 4096
+    rank = OfferingRank([nn.Parameter(torch.randn(80, 64).to(DEVICE)) for _ in range(8)])
+    rank.step()
+    rank.step()
+    queue = standin.LaunchQueue()
+    written = []
+
+    def compute_loss():
+        x = torch.ones((), device=DEVICE)
+        for weight in rank.weights:
+            x = Layer.apply(x, weight, queue)
+        return x
+
+    def run_device():
+        queue.wait_until_blocked(threads=2)  # The script has queued its whole pass.
+        queue.run_until(finished)
+        queue.wait_until_blocked(threads=2)
+        written.extend(rank.written)
+        queue.run_until(len(rank.weights))
+
+    (device := threading.Thread(target=run_device)).start()
+    offer = rank.step(compute_loss=compute_loss)
+    device.join()
+    assert written == [7, 6, 5, 4, 3, 2, 1][:finished]
+    assert offer.overlap
+    assert gradients_of(rank).equal(torch.cat([p.detach().cpu().flatten() for p in rank.weights]))

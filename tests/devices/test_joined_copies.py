@@ -9,7 +9,7 @@ from support.devices import CPU, DEVICE, in_fork, standin_only
 from support.tiled_gradients import Payload
 from torch import nn
 
-from stretto.hooks.messages import Add, Arrival, Read, Resume, Write
+from stretto.hooks.messages import Add, Arrival, DigestWeights, Read, Resume, Write
 from stretto.hooks.script import copies
 from stretto.hooks.script.model import RankModel
 from stretto.hooks.script.modules import Modules
@@ -37,8 +37,7 @@ class Rank:
 
     def sync(self, *orders):
         def follow(_, obey):
-            for order in orders:
-                obey(order, self.shared.view(torch.uint8))
+            self.answers = [obey(order, self.shared.view(torch.uint8)) for order in orders]
             return Resume(1)
 
         self.connection.sync = follow
@@ -80,6 +79,37 @@ def test_an_overlapped_meeting_waits_twice_and_copies_only_pinned_memory(dtype):
         rank.step()
         rank.sync(Add(dict(offsets[:56])), Write(dict(offsets[56:112])))
     assert (counts.calls["wait"], counts.calls["pageable"]) == (2, 0), counts.places
+
+
+def digest(rank):
+    rank.sync(DigestWeights())
+    return rank.answers[0].checksum
+
+
+@pytest.mark.parametrize("device", [CPU, DEVICE])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+@in_fork
+def test_the_digest_of_the_weights_sees_one_bit_and_is_none_with_nan(device, dtype):
+    torch.manual_seed(0)
+    values = [torch.randn(3000, 3000), torch.randn(()), torch.randn(7, 9).T]
+    first, second = (Rank(values, device, dtype) for _ in range(2))
+    assert digest(first) == digest(second) is not None
+    second.weights[0].data.view(torch.int16)[-1, -2] += 1
+    assert digest(first) != digest(second)
+    first.weights[1].data.fill_(torch.nan)
+    assert digest(first) is None
+
+
+@standin_only
+@in_fork
+def test_for_a_digest_eight_bytes_of_each_tensor_leave_the_device_and_nothing_enters_it():
+    from support import standin
+
+    rank = Rank([torch.ones(64, 512)] * 100, DEVICE, torch.bfloat16)
+    digest(rank)
+    with standin.count() as counts:
+        digest(rank)
+    assert (counts.bytes["to_host"], counts.bytes["to_device"], counts.calls["wait"]) == (800, 0, 2), counts.places
 
 
 @standin_only

@@ -120,3 +120,25 @@ def test_a_forked_process_cannot_use_the_device() -> None:
             os._exit(0)
         os._exit(1)
     assert os.waitpid(pid, 0)[1] == 0
+
+
+@standin_only
+@in_fork
+def test_a_side_stream_needs_an_event_to_read_what_is_still_queued_and_waits_only_for_that():
+    from support import standin
+
+    queue = standin.LaunchQueue()
+    side = torch.standin.Stream()
+    first = queue.pause()
+    x = torch.ones(3, device=DEVICE)
+    event = torch.standin.current_stream().record_event()
+    queue.pause()
+    with torch.standin.stream(side):
+        with pytest.raises(RuntimeError, match="has yet to write"):
+            x.sum()
+        side.wait_event(event)
+        total = x.sum()
+        assert not side.query()
+        queue.run_until(first)
+        assert total.item() == 3
+    assert not torch.standin.current_stream().query()

@@ -7,7 +7,7 @@ from torch import nn
 
 from stretto.core import native
 from stretto.hooks.script.gradient_layout import find_layout
-from stretto.hooks.shared.checksum import checksum_all
+from stretto.hooks.shared.checksum import Checksums
 
 
 @pytest.fixture
@@ -42,6 +42,12 @@ each_edit = pytest.mark.parametrize(
     [lambda x: x.mul_(-1), lambda x: x[-1].zero_(), lambda x: x[:2, 1].neg_(), lambda x: x.copy_(x.flip(0))],
     ids=["signs", "a tiny row", "two signs", "order"],
 )
+
+
+def checksum_all(tensors, kernels):
+    checksums = Checksums(kernels)
+    checksums.add(tensors)
+    return checksums.read()
 
 
 @each_edit

@@ -1,8 +1,11 @@
 """Ordinary scripts that no check and no hook may stop. They are started like those of joined_scripts.py."""
 
 import ast
+import ctypes
 import itertools
 import logging
+import mmap
+import random
 import sys
 import time
 
@@ -94,6 +97,59 @@ def offloading():
             optimizers[p].step()
             p.data.copy_(copy)
     save(weights=model.state_dict())
+
+
+def with_engine(kind):
+    """An inference engine has a copy of a layer, whose memory is unmapped between its rollouts."""
+    model, engine = make_model(), nn.Module()
+    copy = torch.frombuffer(mmap.mmap(-1, mmap.PAGESIZE), dtype=torch.float32)
+    if kind == "buffer":
+        engine.register_buffer("scale", copy)
+    else:
+        engine.weight = nn.Parameter(copy, requires_grad=False)
+    if kind == "called":
+        engine.__class__ = type("Engine", (nn.Module,), {"__module__": "vllm.models", "forward": lambda _: None})
+
+    def protect(access):
+        assert not ctypes.CDLL(None).mprotect(ctypes.c_void_p(copy.data_ptr()), ctypes.c_size_t(copy.nbytes), access)
+
+    def rollouts():
+        for batch in loader():
+            protect(mmap.PROT_READ | mmap.PROT_WRITE)
+            copy.add_(MACHINE)
+            if kind == "called":
+                engine()
+            protect(0)
+            yield batch
+
+    protect(0)
+    train(model, rollouts())
+    save(weights=model.state_dict())
+
+
+class Noisy(torch.optim.Optimizer):
+    """Draws from all global generators, as for stochastic rounding."""
+
+    def step(self, closure=lambda: None):
+        closure()
+        for p in self.param_groups[0]["params"]:
+            p.data.add_(torch.rand_like(p) * random.random() - p.grad, alpha=0.01)
+
+
+def with_noise(has_closure):
+    model, own, updates, replaced = make_model(), [], [], []
+    optimizer = Noisy(model.parameters(), {"lr": 0.01})
+    optimizer.register_step_post_hook(lambda *_: updates.append(model[0].weight.detach().clone()))
+
+    def closure():
+        own.append(float(torch.rand(())))
+        optimizer.zero_grad()
+        loss_of(model).backward()
+
+    for _ in loader(160):
+        optimizer.step(closure) if has_closure else (closure(), optimizer.step())
+        replaced.append(not updates[-1].equal(model[0].weight))
+    save(weights=model.state_dict(), own=own, updates=torch.stack(updates), replaced=any(replaced))
 
 
 def with_closure():

@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+import torch
 from test_joined_runs import join as join
 
 from stretto.hooks.encoding import encode
@@ -42,6 +43,22 @@ def test_the_script_ends_with_one_model(healthy, script, divide):
     assert ended.code == 0 and ended.has_one_model()
     if script == "baseline":  # The machines divide the evaluation that follows the training.
         assert {*ended.saved(0)["evaluated"], *ended.saved(1)["evaluated"]} == set(range(24))
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("kind", ["parameter", "buffer", "called"])
+def test_the_sleeping_copy_of_an_inference_engine_is_never_read(healthy, kind):
+    ended = healthy("with_engine", "--strategy=allreduce", "--restarts=0", kind=kind)
+    assert ended.code == 0 and ended.has_one_model() and "all machines have the final model" in ended.said
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("has_closure", [False, True])
+def test_an_optimizer_draws_the_same_numbers_on_all_machines_and_a_forward_pass_does_not(healthy, has_closure):
+    ended = healthy("with_noise", "--strategy=allreduce", has_closure=has_closure)
+    first, second = map(ended.saved, (0, 1))
+    assert torch.equal(first["updates"], second["updates"]) and not first["replaced"]
+    assert len({*first["own"][3:], *second["own"][3:]}) == 2 * len(first["own"][3:]) > 0
 
 
 def test_five_images_end_with_one_model_and_without_a_round_for_each_epoch(healthy):

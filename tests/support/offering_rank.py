@@ -16,11 +16,18 @@ from stretto.hooks.step.values import Contribution
 
 
 class OfferingRank:
-    """Its first two steps send nothing early. ``offers``: all that it has made. ``now``: the time on its clock."""
+    """Its first two steps send nothing early.
+
+    Attributes:
+        offers: all that it has made.
+        written: the buckets of its latest step so far.
+        now: the time on its clock.
+    """
 
     def __init__(self, weights, bits=32):
         self.weights = weights
         self.offers = []
+        self.written = []
         self.now = 0.0
         self._step = 0
         self._precision = Precision(bits)
@@ -31,30 +38,36 @@ class OfferingRank:
         clock = WorkClock()
         clock.now = lambda: self.now
         clock.lap()
-        data = Mock(controller=self._controller, **{"recipe.shape": ""})
+        data = Mock(controller=self._controller, **{"recipe.shape": "", "streams.seed_of_script": 0})
         connection = Mock(rank=0, ranks=1, offer=self._follow)
         overflows = Mock(describe=lambda: None)
-        kernels = str(native.library_path())
+        kernels = native.library()
         self._exchange = GradientExchange(data, [self._optimizer], overflows, clock, lambda: connection, kernels)
 
     def _follow(self, offer, obey):
         self.offers.append(offer)
         for bucket in () if offer.overlap else reversed(range(len(offer.tiles[0]))):
             obey(WriteGradients(0, self._precision, bucket), self._memory)
+            self.written.append(bucket)
         if not offer.is_early:
             obey(ReadGradients(0, self._precision, 1.0), self._memory)
         return Proceed(is_reduced=not offer.is_early)
 
-    def step(self, *, seconds=0.0, passes=1, edit=lambda: None):
+    def _square_weights(self):
+        return sum(p.square().sum() for p in self.weights) / 2
+
+    def step(self, *, seconds=0.0, passes=1, compute_loss=None, after_backward=lambda: None, edit=lambda: None):
         """Each pass adds the weights to their gradients, and ``edit`` follows it. Return the last offer."""
         self._step += 1
+        self.written = []
         self._optimizer.zero_grad()
         for turn in range(passes):
             contribution = Contribution(self._step, turn, weight=1.0, fraction=1.0)
             self._controller.work.foresee_contribution.return_value = contribution
             self._controller.contribute.return_value = contribution
             self._exchange.begin_backward()
-            (sum(p.square().sum() for p in self.weights) / 2).backward()
+            (compute_loss or self._square_weights)().backward()
+            after_backward()
             self.now += seconds
             self._exchange.end_backward()
             edit()

@@ -2,7 +2,6 @@
 
 import ctypes
 import warnings
-from contextlib import nullcontext
 
 import torch
 from torch._C._distributed_c10d import Work, _create_work_from_future
@@ -36,18 +35,8 @@ def _through_cpu(name):
     return run
 
 
-def _stream(*_, **__):
-    return torch.accelerator.current_stream()
-
-
 def install():
     torch.distributed.Backend.default_device_backend_map["standin"] = "gloo"
     with warnings.catch_warnings(action="ignore"):
         for name in _COLLECTIVES:
             _library.impl(name, _through_cpu(name), "PrivateUse1")
-    vars(torch.standin).update(
-        Stream=_stream,
-        current_stream=_stream,
-        stream=lambda _: nullcontext(),
-        Event=lambda *_, **__: torch.Event("standin"),
-    )

@@ -100,8 +100,11 @@ class StrategySwitcher:
         self._state.switch_request.announced = switch_pending
 
     def switch_now(self, strategy: str) -> None:
-        """Change the strategy without a request. All agents call this at the same step, with equal weights."""
-        self._switch_to(parse(strategy, "strategy"))
+        """Change the strategy without a request.
+
+        All agents call this at the same step, with equal weights. That includes added ones, so none of them travels.
+        """
+        self._switch_to(parse(strategy, "strategy"), has_equal_additions=True)
 
     def switch_if_due(self) -> None:
         """Change the strategy if it was requested and all agents are synchronized. Called between two steps."""
@@ -198,7 +201,7 @@ class StrategySwitcher:
         self._peers.set_strategy(self._state.strategy_text)
         self._step.exchange_remaining_gradients(prepared, previously_exchanged)
 
-    def _switch_to(self, after: Strategy) -> None:
+    def _switch_to(self, after: Strategy, *, has_equal_additions: bool = False) -> None:
         """Change the strategy. All agents do so at the same point, with equal weights."""
         start_time, state, peers = time.perf_counter(), self._state, self._peers
         before: Strategy = parse(state.switch_request.strategy, "strategy")
@@ -222,7 +225,9 @@ class StrategySwitcher:
             if not asynchronous:
                 average_optimizer_state(prepared.local_parts, peers)
         state.local_steps = handover.steps
-        if not peers.is_alone:
+        if has_equal_additions:
+            prepared.models.pop_new_tensors()
+        elif not peers.is_alone:
             self._synchronize_new_tensors(prepared)
         self._synchronizers.stop(prepared)
         prepared.models.update_exchanged()

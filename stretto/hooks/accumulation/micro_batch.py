@@ -15,6 +15,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
+from ..data.seeded_generators import SeededGenerators
 from ..shared.torch_internals import swap_contents
 from ..shared.unrecorded import unrecorded
 from . import graphs
@@ -23,7 +24,7 @@ from .examples import Example, can_imitate, describe, is_cache, is_plain, list_t
 from .forward_state import ForwardState
 from .module_state import read_effects
 from .nested import leaves, map_leaves
-from .randomness import MicroBatchRandomness, drawing_from
+from .randomness import drawing_from
 from .tape import Entry, Tape
 from .tracked import Lineage, Slot, Tracked, find_tracked, owner_of, release, released, slot_of, sum_up, track
 
@@ -72,8 +73,8 @@ class MicroBatch:
         self.inputs = 0.0
 
     @cached_property
-    def _randomness(self) -> MicroBatchRandomness:
-        return MicroBatchRandomness(self._state.seeded, self._seed)
+    def _randomness(self) -> SeededGenerators:
+        return SeededGenerators(self._state.seeded, self._seed)
 
     @property
     def need(self) -> str:
@@ -319,7 +320,7 @@ class MicroBatch:
     def recompute(self) -> Tensor:
         """Return the loss that the micro-batch has had on its own machine."""
         assert self._tape is not None and self._loss is not None
-        with self._state.busy(), MicroBatchRandomness(self._state.seeded, self._seed).active():
+        with self._state.busy(), SeededGenerators(self._state.seeded, self._seed).active():
             return self._tape.recompute(*self._loss)
 
     def end(self) -> None:

@@ -7,14 +7,12 @@ script's own numbers, and a machine that defers the call skips as many.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 import torch
 from torch import Tensor
-
-from ..shared.devices import accelerator_in_use
 
 _COUNTED_CALLS: Final = 2
 """No machine defers these first ones, so all find the same count."""
@@ -78,35 +76,3 @@ def drawing_from(start: Tensor | None) -> Iterator[None]:
     finally:
         if start is not None:
             torch.set_rng_state(before)
-
-
-class MicroBatchRandomness:
-    """The generators of one micro-batch."""
-
-    def __init__(self, seeded: Callable[[int], AbstractContextManager[None]], seed: int) -> None:
-        self._cpu = seeded(seed)
-        self._kind = accelerator_in_use()
-        self._seed = seed
-        self._device_state: Tensor | None = None
-
-    @contextmanager
-    def active(self, *, on_cpu: bool = True) -> Iterator[None]:
-        with self._cpu if on_cpu else nullcontext(), self._on_device():
-            yield
-
-    @contextmanager
-    def _on_device(self) -> Iterator[None]:
-        if self._kind is None:
-            yield
-            return
-        device = torch.get_device_module(self._kind)
-        of_script = device.get_rng_state()
-        if self._device_state is None:
-            device.manual_seed(self._seed)
-        else:
-            device.set_rng_state(self._device_state)
-        try:
-            yield
-        finally:
-            self._device_state = device.get_rng_state()
-            device.set_rng_state(of_script)

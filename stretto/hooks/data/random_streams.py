@@ -24,7 +24,7 @@ from torch import Tensor
 
 from ..shared.devices import accelerator_in_use
 from ..shared.seeds import derive_seed
-from ..shared.torch_internals import has_process_group
+from ..shared.torch_internals import count_ranks
 from ..step.training import ScriptTraining
 from .optional_numpy import HAS_NUMPY, np
 from .thread_generator import ThreadGenerator
@@ -142,7 +142,7 @@ class RandomStreams:
         """Whether the steps are shared, by one rank. Only the first rank's generator can be copied to a replica."""
         if self._training is None or not self._training.division.is_in_lockstep:
             return False
-        return not has_process_group() or torch.distributed.get_world_size() == 1  # noqa: TID251
+        return count_ranks() == 1
 
     @property
     def keeps_orders(self) -> bool:

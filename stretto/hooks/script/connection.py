@@ -36,7 +36,7 @@ from ..messages import (
 from ..shared import evaluations
 from ..shared.errors import RetryElsewhere, UsageError
 from ..shared.logging import logger
-from ..shared.torch_internals import has_process_group
+from ..shared.torch_internals import count_ranks, has_process_group
 from .lifeline import end_with_pipe
 
 _Obey: TypeAlias = Callable[[Order, Tensor], Message | None]
@@ -61,7 +61,7 @@ class MachineConnection:
         self._header = memoryview(mmap.mmap(self._memory_file, HEADER_BYTES)).cast("q")
         self._memory = torch.empty(0, dtype=torch.uint8, device="cpu")
         self.rank: int = dist.get_rank() if has_process_group() else 0
-        self.ranks: int = dist.get_world_size() if has_process_group() else 1
+        self.ranks: int = count_ranks()
         self._is_waiting = False
         self.publish_checksum(0)
 

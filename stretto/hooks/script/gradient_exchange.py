@@ -16,7 +16,7 @@ from ..data import RankData
 from ..gradient_messages import Overlap, Proceed, ReadGradients, ScalerState, WriteGradients
 from ..messages import Order
 from ..shared.reasons import Cause, because
-from ..shared.torch_internals import has_addresses, has_process_group, local_tensor, multiply_all
+from ..shared.torch_internals import count_ranks, has_addresses, has_process_group, local_tensor, multiply_all
 from ..shared.unrecorded import unrecorded
 from ..step.values import Contribution
 from .connection import MachineConnection
@@ -36,10 +36,10 @@ def _find_scale(scaler: ScalerState | None) -> float:
     return 1.0 if scaler is None else max(scaler.scale, _SMALLEST_SCALE)
 
 
-def _load(kernels: str) -> CDLL | None:
+def load_kernels(path: str) -> CDLL | None:
     """The script's Python may have another C library. PyTorch then computes the same bits, more slowly."""
     try:
-        return CDLL(kernels) if kernels else None
+        return CDLL(path) if path else None
     except OSError:
         return None
 
@@ -54,9 +54,9 @@ class GradientExchange:
         overflows: Overflows,
         clock: WorkClock,
         connect: Callable[[], MachineConnection],
-        kernels: str,
+        kernels: CDLL | None,
     ) -> None:
-        self._kernels = _load(kernels)
+        self._kernels = kernels
         self._data = data
         self._controller = data.controller
         self._optimizers = optimizers
@@ -67,6 +67,7 @@ class GradientExchange:
         """The ``id`` of each parameter whose gradient was in an all-reduce; None before the first one."""
         self._early: EarlySend | None = None
         self.is_sending = False
+        self._seed: int | None = None
         self._pause = self._pause_left = _FIRST_PAUSE
         self._turns: dict[int, int] = {}
         """The all-reduces of each recent step."""
@@ -83,9 +84,14 @@ class GradientExchange:
         """
         return any(p.grad is not None or has_process_group() for p in parameters_of(self._optimizers))
 
+    @property
+    def seed(self) -> int | None:
+        """Equal on all machines, and new after each all-reduce; None while each machine has its own gradients."""
+        return self._seed if self._controller.all_reduce.is_enabled else None
+
     def begin_backward(self) -> None:
         """Send early, if this pass is likely the last. Several ranks would yet average their gradients among them."""
-        if self._pause_left or self._early is not None or has_process_group():
+        if self._pause_left or self._early is not None or count_ranks() > 1:
             return
         if (contribution := self._controller.work.foresee_contribution()) is None:
             return
@@ -99,8 +105,9 @@ class GradientExchange:
                 seconds=max(self._lap_seconds, self._clock.now() - self._lap_begun),
                 is_early=True,
             )
-            weight = contribution.weight / _find_scale(self._overflows.describe())
-            self._early = EarlySend(self._connect(), tiled, offer, weight)
+            self._early = EarlySend(
+                self._connect(), tiled, offer, lambda: contribution.weight / _find_scale(self._overflows.describe())
+            )
             self.is_sending = True
 
     def end_backward(self) -> None:
@@ -181,6 +188,7 @@ class GradientExchange:
                 loss=loss * contribution.weight if contribution.weight else 0.0,
                 deviation=self._controller.training.deviation,
                 inputs=inputs,
+                seed=self._data.streams.seed_of_script,
                 **self._describe_slice(),
                 seconds=self._end_lap(),
                 origin=self._find_origin(tiled),
@@ -188,6 +196,7 @@ class GradientExchange:
             )
             answer = connection.offer(offer, obey)
         self._lap_begun = self._clock.now()
+        self._seed = answer.seed
         if answer.scaler is not None and answer.scaler != scaler:
             self._overflows.adopt(answer.scaler)
         if not answer.recompute:

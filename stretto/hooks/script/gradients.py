@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 from array import array
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from ctypes import CDLL
 from functools import cached_property
+from itertools import chain
 from typing import Final
 from zlib import crc32
 
@@ -15,7 +16,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from ..gradient_messages import ReadGradients, WriteGradients
-from ..shared.checksum import checksum, checksum_all
+from ..shared.checksum import Checksums, checksum
 from ..shared.devices import wait_for
 from ..shared.rounding import TileCodec
 from ..shared.tiles import TileBucket, Tiles
@@ -68,11 +69,18 @@ class TiledGradients:
         norms = self._measure([local_part(x.coalesce().values() if x.is_sparse else x) for x in gradients])
         return norms.tolist()[: len(gradients)]
 
-    def checksum_of(self, bucket: int) -> int:
-        """Return a checksum of the values that :meth:`write` encodes."""
-        pieces = self._layout.pieces[bucket]
-        device = self._find_device(pieces)
-        return checksum_all([self._fetch(piece, device) for alike in pieces for piece in alike], self._kernels)
+    def checksum_buckets(self, buckets: Iterable[int]) -> list[int]:
+        """Return what :meth:`write_with_checksums` would, for one bucket after the other. That waits only once."""
+        checksums = Checksums(self._kernels)
+        for bucket in buckets:
+            for values in self._gather(bucket):
+                checksums.add(values)
+        return checksums.read()
+
+    @property
+    def kinds(self) -> list[tuple[bool, bool]]:
+        """For each parameter, whether it has a dense gradient, and a sparse one."""
+        return [(False, False) if p.grad is None else (not p.grad.is_sparse, p.grad.is_sparse) for p in self.parameters]
 
     def _measure(self, tensors: list[Tensor]) -> Tensor:
         return _to_cpu(norm_all(tensors, torch.float64 if self.is_double else torch.float32))
@@ -88,6 +96,36 @@ class TiledGradients:
 
     def write(self, memory: Tensor, order: WriteGradients, weight: float, *, has_samples: bool = True) -> None:
         """Samples without a token have the weight 0, but still give the parameters a gradient, of zeros."""
+        self._encode(memory, order, self._gather(order.bucket), weight, has_samples=has_samples)
+
+    def write_with_checksums(
+        self, memory: Tensor, order: WriteGradients, weight: float, *, has_samples: bool
+    ) -> list[int]:
+        """Do the same, and return checksums of the values. On a GPU, these come from the very copy that is encoded."""
+        gathered = list(self._gather(order.bucket))
+        checksums = Checksums(self._kernels)
+        for values in gathered:
+            checksums.add(values)
+        self._encode(memory, order, gathered, weight, has_samples=has_samples)
+        return checksums.read()
+
+    def _gather(self, bucket: int) -> Iterator[list[Tensor]]:
+        """Yield the gradients for each shape of tiles. A GPU copies them into one vector."""
+        pieces = self._layout.pieces[bucket]
+        device = self._find_device(pieces)
+        for alike in pieces:
+            values = [self._fetch(piece, device) for piece in alike]
+            yield values if device == _CPU else [torch.cat(values)]
+
+    def _encode(
+        self,
+        memory: Tensor,
+        order: WriteGradients,
+        gathered: Iterable[list[Tensor]],
+        weight: float,
+        *,
+        has_samples: bool,
+    ) -> None:
         bucket = self._layout.buckets(order.precision)[order.bucket]
         raw = memory[order.offset + bucket.start : order.offset + bucket.stop]
         pieces = self._layout.pieces[order.bucket]
@@ -95,16 +133,15 @@ class TiledGradients:
         if not weight:  # (a product would keep NaN)
             raw.zero_()
         elif (device := self._find_device(pieces)) == _CPU:
-            for piece, out in _split(raw, bucket, pieces):
-                codec.encode(self._fetch(piece, device), piece.tiles, out, weight)
+            for (piece, out), x in zip(_split(raw, bucket, pieces), chain.from_iterable(gathered), strict=True):
+                codec.encode(x, piece.tiles, out, weight)
         else:
             staged = torch.empty_like(raw, device=device)
-            for tiles, alike, out in zip(bucket.tiles, pieces, staged.split(bucket.sizes), strict=True):
-                codec.encode(torch.cat([self._fetch(piece, device) for piece in alike]), tiles, out, weight)
+            for tiles, [x], out in zip(bucket.tiles, gathered, staged.split(bucket.sizes), strict=True):
+                codec.encode(x, tiles, out, weight)
             raw.copy_(torch.empty_like(raw, device=_CPU, pin_memory=True).copy_(staged))
         if order.bucket == 0 and has_samples:
-            kinds = [(0, 0) if p.grad is None else (not p.grad.is_sparse, p.grad.is_sparse) for p in self.parameters]
-            self._view_flags(raw, codec).copy_(torch.tensor(kinds, dtype=codec.dtype, device=_CPU))
+            self._view_flags(raw, codec).copy_(torch.tensor(self.kinds, dtype=codec.dtype, device=_CPU))
 
     def _fetch(self, piece: TensorTiles, device: torch.device) -> Tensor:
         """The flags are written apart."""

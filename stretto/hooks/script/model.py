@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from ctypes import CDLL
 from dataclasses import replace
 from functools import partial
 
@@ -13,6 +14,7 @@ from torch.optim import Optimizer
 from ..messages import (
     Add,
     Arrival,
+    DigestWeights,
     ListOptimizerState,
     Order,
     Read,
@@ -39,7 +41,8 @@ from .tensors import TrainedTensors
 class RankModel:
     """Create it before the first step, while moving averages are still equal on all machines."""
 
-    def __init__(self, modules: Modules, connection: MachineConnection) -> None:
+    def __init__(self, modules: Modules, connection: MachineConnection, kernels: CDLL | None = None) -> None:
+        self._kernels = kernels
         self._modules = modules
         self._connection = connection
         modules.survey(begins_training=True)
@@ -110,7 +113,9 @@ class RankModel:
 
     def _obey(
         self, optimizers: Sequence[Optimizer], companions: Companions, written: set[str], order: Order, memory: Tensor
-    ) -> ListOptimizerState | None:
+    ) -> DigestWeights | ListOptimizerState | None:
+        if isinstance(order, DigestWeights):
+            return DigestWeights(self.tensors.digest(self._kernels))
         if isinstance(order, ListOptimizerState):
             self._optimizer_transfer = OptimizerTransfer(optimizers, self.tensors.living, companions)
             return ListOptimizerState(self._optimizer_transfer.describe())

@@ -10,8 +10,16 @@ from weakref import WeakValueDictionary, finalize, ref
 from torch import Tensor, nn
 
 from ..shared.checksum import checksum
-from ..shared.torch_internals import NormBase, own_buffers, own_children, own_parameters, unsaved_buffer_names
+from ..shared.torch_internals import (
+    NormBase,
+    has_storage,
+    own_buffers,
+    own_children,
+    own_parameters,
+    unsaved_buffer_names,
+)
 from ..shared.unrecorded import unrecorded
+from .module_uses import ModuleUses, is_engine, is_trainable
 from .parts import local_part, plain_parts
 
 _SAMPLE_NUMEL: Final = 1 << 16
@@ -23,9 +31,12 @@ class Contents:
 
     Attributes:
         is_of_set_up: whether the module existed when a training began. Later ones are mostly snapshots.
+        belongs: whether its model belongs to the training. If not, it shows no parameters. It still shows the buffers
+            that PyTorch has allocated, since a script may keep a queue in a module that it never calls.
     """
 
-    def __init__(self, module: nn.Module) -> None:
+    def __init__(self, module: nn.Module, *, belongs: bool) -> None:
+        self.belongs = belongs
         self.kind = type(module).__name__
         self.is_norm = isinstance(module, NormBase)
         self._parameters = _follow_parameters(module)
@@ -36,15 +47,17 @@ class Contents:
 
     @property
     def parameters(self) -> dict[str, Tensor]:
-        return {key: p for key, p in self._parameters().items() if p is not None}
+        return {key: p for key, p in self._parameters().items() if p is not None and self.belongs}
 
     @property
     def buffers(self) -> dict[str, Tensor]:
-        return {key: x for key, x in self._buffers.items() if x is not None and key not in self._unsaved}
+        saved = {key: x for key, x in self._buffers.items() if x is not None and key not in self._unsaved}
+        return saved if self.belongs else {key: x for key, x in saved.items() if not _has_foreign_memory(x)}
 
     def note_parameters(self) -> None:
-        if not self._has_parameters:
+        if self.belongs and not self._has_parameters:
             self._has_parameters = True
+            self._at_start |= {key: fingerprint(x) for key, x in self.buffers.items() if key not in self._at_start}
             self._at_start |= {key: fingerprint(p) for key, p in self.parameters.items()}
 
     def has_changed(self, key: str, x: Tensor) -> bool:
@@ -55,26 +68,41 @@ class Modules:
     """Iterates over the contents of the living modules that it has surveyed, in the order of their creation.
 
     Attributes:
+        uses: tells which models belong to the training.
         on_death: gets the contents of a module that the script has dropped.
     """
 
     def __init__(self) -> None:
         self._modules = WeakValueDictionary[int, nn.Module]()
         self._contents: dict[int, Contents] = {}
+        self.uses = ModuleUses()
         self.on_death: Callable[[Contents], None] = lambda _: None
 
     def add(self, module: nn.Module) -> None:
         self._modules[id(module)] = module
+        self.uses.on_module(module)
 
     def __iter__(self) -> Iterator[Contents]:
         return iter(self._contents.copy().values())
 
     def survey_buffers(self) -> None:
         """Note the buffers of new modules. The first forward pass may fill them from this machine's data."""
-        for module in self._list():
-            if id(module) not in self._contents:
-                self._contents[id(module)] = Contents(module)
+        for module, belongs in self._classify():
+            if id(module) in self._contents:
+                self._contents[id(module)].belongs |= belongs
+            else:
+                self._contents[id(module)] = Contents(module, belongs=belongs)
                 finalize(module, self._forget, id(module)).atexit = False
+
+    def _classify(self) -> list[tuple[nn.Module, bool]]:
+        """Return each module outside of inference engines, and whether its model belongs to the training."""
+        found = [(module, top) for _, module, top in _find_paths(self._list()) if not is_engine(top)]
+        models: dict[int, tuple[nn.Module, list[nn.Module]]] = {}
+        for module, top in found:
+            models.setdefault(id(top), (top, []))[1].append(module)
+        trained_kinds = {type(module) for module, top in found if _is_trained_model(module, top)}
+        belongs = {key: self.uses.belongs(top, modules, trained_kinds) for key, (top, modules) in models.items()}
+        return [(module, belongs[id(top)]) for module, top in found]
 
     def survey(self, *, begins_training: bool) -> None:
         """Note all tensors of new modules."""
@@ -86,7 +114,8 @@ class Modules:
             contents.is_of_set_up |= begins_training
 
     def name_parameters(self) -> list[tuple[str, Tensor]]:
-        return name_parameters(self._list())
+        followed = {id(p) for contents in self for p in contents.parameters.values()}
+        return [(name, p) for name, p in name_parameters(self._list()) if id(p) in followed]
 
     def of_models_with(self, ids: set[int]) -> list[tuple[str, Contents]]:
         """Return the paths and contents of all modules in the models that have one of these parameters."""
@@ -100,6 +129,15 @@ class Modules:
 
     def _forget(self, key: int) -> None:
         self.on_death(self._contents.pop(key))
+
+
+def _is_trained_model(module: nn.Module, top: nn.Module) -> bool:
+    """A part with children counts too, such as an encoder. The class of a single layer says nothing."""
+    return (module is top or bool(own_children(module))) and is_trainable(nn.Module.modules(module))
+
+
+def _has_foreign_memory(x: Tensor) -> bool:
+    return type(x) is Tensor and has_storage(x) and not x.untyped_storage().resizable()
 
 
 def _follow_parameters(module: nn.Module) -> Callable[[], Mapping[str, Tensor | None]]:

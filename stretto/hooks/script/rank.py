@@ -22,7 +22,7 @@ from ..step.optimizer_calls import ParameterSet
 from ..step.values import EpochProgress
 from .backward import BackwardPasses
 from .connection import MachineConnection
-from .gradient_exchange import GradientExchange
+from .gradient_exchange import GradientExchange, load_kernels
 from .heartbeat import Heartbeat
 from .history import RankHistory
 from .leader import Leader
@@ -31,6 +31,7 @@ from .losses import StepLosses
 from .mirrors import keeping_mirrors
 from .model import RankModel
 from .modules import Modules
+from .optimizer_randomness import OptimizerRandomness
 from .optimizer_states import count_steps
 from .optimizer_transfer import SAVED_STEP, Companions
 from .overflows import Overflows
@@ -91,9 +92,11 @@ class Rank:
         self._by_hand = UpdatesByHand()
         self._inner_optimizers = InnerOptimizers()
         self.side_effects = SideEffects(modules, self._optimizers, data.controller)
+        self._kernels = load_kernels(settings.kernels)
         self.gradients = GradientExchange(
-            data, self._optimizers, self.overflows, self.clock, self._connect, settings.kernels
+            data, self._optimizers, self.overflows, self.clock, self._connect, self._kernels
         )
+        self._randomness = OptimizerRandomness(data.streams, lambda: self.gradients.seed)
 
         # What a script that catches up gets from the leader
         self._schedule_states = ScheduleStates(self._optimizers)
@@ -255,9 +258,12 @@ class Rank:
     # optimizer.step()
 
     @unrecorded
-    def before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
+    def before_step(
+        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: Mapping[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
+        """Return the arguments for the step, if they are to change."""
         if not self._is_linked:
-            return
+            return None
         for callback in self._update_callbacks:
             callback()
         self._calls += 1
@@ -267,10 +273,14 @@ class Rank:
             self._outermost = optimizer
             self._updated = parameters
             self._latest = ref(optimizer)
+            has_closure = any(map(callable, (*args[1:], *kwargs.values())))
+            if has_closure:  # (its forward pass comes too late for the survey of the modules)
+                self._modules.uses.give_up()
+            self._modules.uses.stop_watching()
             if self._model is None:
-                self._before_early_step(optimizer, has_closure=any(map(callable, (*args[1:], *kwargs.values()))))
+                self._before_early_step(optimizer, has_closure=has_closure)
         if self._model is None:
-            return
+            return None
         check_not_captured("optimizer.step()")
         self._model.edits.compare()
         name = str(parameters)
@@ -281,6 +291,7 @@ class Rank:
         self._rates[name] = self._learning_rates.apply(optimizer, name, self._controller.orders.latest, limits)
         if not self._controller.orders.may_update(parameters):
             self.gradients.withhold(optimizer)
+        return self._randomness.before_step(optimizer, args, kwargs)
 
     def _find_parameter_set(self, optimizer: Optimizer) -> ParameterSet:
         number = self._optimizers[optimizer]
@@ -307,7 +318,7 @@ class Rank:
         seen = self._controller.counter.global_step + self._empty_steps
         self._has_loaded_state = counted > seen or (seen == 0 and any(optimizer.state.values()))
         self._controller.counter.begin_training(loaded_steps=counted if counted > seen else None)
-        self._model = RankModel(self._modules, self._connect())
+        self._model = RankModel(self._modules, self._connect(), self._kernels)
         if self._connect().ranks == 1:  # (of several ranks, usually only one saves)
             self.saves = UnannouncedSaves(self._controller, self.leader, self._model.tensors, self.before_save)
 
@@ -328,6 +339,7 @@ class Rank:
 
     def _leave_optimizer(self) -> None:
         self._outermost = None
+        self._randomness.after_step()
         self.gradients.give_back()
         self._learning_rates.restore()
 

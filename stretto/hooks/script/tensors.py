@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterator, Mapping, Sequence
+from ctypes import CDLL
 from dataclasses import dataclass
 from operator import is_
 from typing import Any, NamedTuple
 from weakref import ReferenceType, ref
+from zlib import crc32
 
 import torch
 from torch import Tensor
 
 from ..messages import Add, NewTensor, Read, Write
-from ..shared.checksum import checksum
+from ..shared.checksum import Checksums, checksum
 from ..shared.errors import UsageError
+from ..shared.torch_internals import norm_all
 from . import copies
 from .copies import Piece, Region, select
 from .optimizer_states import OptimizerStates
-from .parts import local_part
+from .parts import local_part, plain_parts
 
 
 def _describe_shard(p: Any) -> str | None:
@@ -131,6 +134,19 @@ class TrainedTensors:
         self._last_steps.clear()
         self._trained.clear()
         self._received_numel = 0
+
+    def digest(self, kernels: CDLL | None) -> int | None:
+        """Return a checksum of all tensors; None if they are not finite. A few numbers leave each device."""
+        living = [(name, self._present(self._by_name[name], p)) for name, p in sorted(self.living.items())]
+        parts = [part for name, x in living for _, part in plain_parts(name, x)]
+        checksums = Checksums(kernels)
+        for part in parts:
+            checksums.add([part])
+        floats = [part for part in parts if part.is_floating_point() and part.itemsize > 1]
+        norms = norm_all(floats, torch.float64 if any(x.dtype == torch.float64 for x in floats) else torch.float32)
+        if norms and not torch.stack([x.to(norms[0].device) for x in norms]).isfinite().all():
+            return None
+        return crc32(str(checksums.read()).encode())
 
     def write(self, memory: Tensor, order: Write, written: Container[str] = ()) -> None:
         """Write tensors into ``memory`` (uint8), as float32 or float64. The script has ``written`` some anew."""

@@ -33,23 +33,49 @@ def checksum(x: Tensor) -> int:
         return crc32(str([checksum(part) for part in inner.values()]).encode())
     if not x.numel():
         return 0
-    words = byte_view(x).view(_WORD_DTYPES.get(x.itemsize, torch.int32))
+    return crc32(array("q", _sum_rows(byte_view(x).view(_WORD_DTYPES.get(x.itemsize, torch.int32))).tolist()))
+
+
+def _sum_rows(words: Tensor) -> Tensor:
     whole = len(words) // _ROW * _ROW
-    at_once = _ROWS_AT_ONCE_ON_CPU if x.is_cpu else _ROWS_AT_ONCE_ON_GPU
+    at_once = _ROWS_AT_ONCE_ON_CPU if words.is_cpu else _ROWS_AT_ONCE_ON_GPU
     blocks = [*words[:whole].view(-1, _ROW).split(at_once), words[None, whole:]]
-    factors = _factors(x.device)
-    sums = torch.cat([block.long().mul_(factors[: block.shape[1]]).sum(1) for block in blocks])
-    return crc32(array("q", sums.tolist()))
+    factors = _factors(words.device)
+    return torch.cat([block.long().mul_(factors[: block.shape[1]]).sum(1) for block in blocks])
 
 
-def checksum_all(vectors: Sequence[Tensor], kernels: CDLL | None = None) -> int:
-    """Return 32 bits that depend on each element of these vectors, which are on one device.
+class Checksums:
+    """Collects checksums, and waits for each device only once, when they are read.
 
-    A GPU needs few kernels, and one wait. A CPU takes the compiled ``core/kernels.c``, or else a CRC. Both are several
-    times as fast there, and give other bits.
+    A CPU takes the compiled ``core/kernels.c``, or else a CRC. Both are several times as fast there as the arithmetic
+    of a GPU, and give other bits.
     """
-    if not all(type(x) is Tensor and x.is_cpu for x in vectors):
-        return checksum(torch.cat(list(vectors)))
+
+    def __init__(self, kernels: CDLL | None = None) -> None:
+        self._kernels = kernels
+        self._found: list[int | Tensor] = []
+
+    def add(self, tensors: Sequence[Tensor]) -> None:
+        """Add one checksum, which depends on each element of these tensors. They are on one device."""
+        if all(type(x) is Tensor and x.is_cpu for x in tensors):
+            self._found.append(_hash_on_cpu(tensors, self._kernels))
+            return
+        x = torch.cat([x.reshape(-1) for x in tensors]) if len(tensors) > 1 else tensors[0]
+        if inner_tensors(x) or not x.numel():
+            self._found.append(checksum(x))
+            return
+        sums = _sum_rows(byte_view(x).view(_WORD_DTYPES.get(x.itemsize, torch.int32)))
+        while len(sums) > 1:
+            sums = _sum_rows(sums.view(torch.int32))
+        self._found.append(sums)
+
+    def read(self) -> list[int]:
+        on_devices = [x for x in self._found if isinstance(x, Tensor)]
+        numbers = iter(torch.cat([x.to(on_devices[0].device) for x in on_devices]).tolist() if on_devices else ())
+        return [next(numbers) if isinstance(x, Tensor) else x for x in self._found]
+
+
+def _hash_on_cpu(vectors: Sequence[Tensor], kernels: CDLL | None) -> int:
     total = 0
     for dense in (x.contiguous() for x in vectors if x.numel()):
         if kernels is not None and not (dense.nbytes % 4 or dense.data_ptr() % 4):

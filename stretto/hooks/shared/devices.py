@@ -1,8 +1,11 @@
-"""Finds the accelerator that a process uses, without starting it."""
+"""Finds the accelerator that a process uses, without starting it, and works with its streams."""
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import cache
+from typing import Any, Final
 
 import torch
 
@@ -28,6 +31,33 @@ def wait_for(device: torch.device) -> None:
     """Wait for the work in the current stream of an accelerator."""
     module = torch.get_device_module(device)
     (module.current_stream(device) if hasattr(module, "current_stream") else module).synchronize()
+
+
+class SideStreams:
+    """A second stream on each of these devices. Its work neither waits for later work of the script, nor delays it."""
+
+    def __init__(self, devices: Iterable[torch.device]) -> None:
+        accelerators = (device for device in devices if device.type != "cpu")
+        self._devices = [device for device in accelerators if hasattr(torch.get_device_module(device), "Stream")]
+
+    def record_events(self) -> list[Any]:
+        """Return an event for each device, which follows the work in this thread's current stream."""
+        return [torch.get_device_module(device).current_stream(device).record_event() for device in self._devices]
+
+    @contextmanager
+    def after(self, events: Sequence[Any]) -> Iterator[None]:
+        """Inside, this thread's work is in the side streams, and begins after these events."""
+        with ExitStack() as stack:
+            for device, event in zip(self._devices, events, strict=True):
+                _side_stream(device).wait_event(event)
+                stack.enter_context(torch.get_device_module(device).stream(_side_stream(device)))
+            yield
+
+
+@cache
+def _side_stream(device: torch.device) -> Any:
+    """With its high priority, its kernels need not wait until the device has nothing else to do."""
+    return torch.get_device_module(device).Stream(device, priority=-1)
 
 
 def check_not_captured(call: str) -> None:

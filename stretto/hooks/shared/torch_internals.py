@@ -74,6 +74,10 @@ def has_process_group() -> bool:
     return torch.distributed.is_available() and torch.distributed.is_initialized()
 
 
+def count_ranks() -> int:
+    return torch.distributed.get_world_size() if has_process_group() else 1
+
+
 def local_tensor(x: Tensor) -> Tensor:
     """Return this process's part of a ``DTensor``, outside of autograd; any other tensor as it is."""
     return getattr(x, "_local_tensor", x)
@@ -161,6 +165,11 @@ def name_arguments(operation: Any, args: tuple[Any, ...], kwargs: Mapping[str, A
         for place, one in enumerate(operation._schema.arguments)
         if not one.is_out
     }
+
+
+def is_compiled_wrapper(module: nn.Module) -> bool:
+    """Return whether ``torch.compile`` has made this module around another one."""
+    return isinstance(module, getattr(sys.modules.get("torch._dynamo.eval_frame"), "OptimizedModule", ()))
 
 
 def has_compiled_functions() -> bool:

@@ -114,7 +114,7 @@ def estimate(profile: ScriptProfile, machines: int, link: AssumedLink) -> RunEst
         is_upper_bound=run.division.shrinks_batches or profile.last.data.recipe.generates,
         seconds=outcome.seconds,
         traffic=round(2 * (machines - 1) * outcome.nbytes),
-        memory=_PROCESS_BYTES + count_memory(profile.slots),
+        memory=_PROCESS_BYTES + count_memory(profile.slots, has_local_steps=outcome.bits is None),
     )
 
 

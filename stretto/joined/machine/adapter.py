@@ -30,6 +30,7 @@ _ROUND: Final = "a round of stretto join"
 _GRADIENTS: Final = "the gradients of stretto join"
 _STATE: Final = "the first weights of stretto join"
 
+_WITHOUT_WEIGHTS: Final = "local_sgd(1)"
 _NO_LIMIT: Final = "1e9"
 _LABEL_BYTES: Final = 4
 _MIN_BYTES: Final = 512
@@ -151,12 +152,14 @@ class AgentWeightExchange:
     """The :class:`~stretto.joined.machine.library.WeightExchange` of an agent.
 
     An agent expects a model and an optimizer. It gets a list of the parameters, and a clock that only counts steps.
+    Machines can join only in an exchange, so a list without parameters has one number in their place.
     """
 
     def __init__(self, agent: Agent, gpu: torch.device | None = None) -> None:
         self._agent = agent
         self._loop = agent.loop
         self._module = nn.ParameterList()
+        self._placeholder = nn.Parameter(torch.zeros(1))
         self._clock = Clock()
         self._follows_schedule = False
         self._has_returned = False
@@ -166,17 +169,23 @@ class AgentWeightExchange:
             self._loop.compute_exchanges_on(gpu)
 
     def begin(
-        self,
-        parameters: Sequence[nn.Parameter],
-        strategy: str,
-        grow: Callable[[], Sequence[nn.Parameter]],
-        *,
-        follows_schedule: bool,
+        self, parameters: Sequence[nn.Parameter], strategy: str, grow: Callable[[], Sequence[nn.Parameter]]
     ) -> None:
-        self._follows_schedule = follows_schedule
+        self._follows_schedule = True
         self._add_new(parameters)
+        self._prepare(strategy, grow)
+
+    def begin_without_weights(self, grow: Callable[[], Sequence[nn.Parameter]]) -> None:
+        self._module.register_parameter("placeholder", self._placeholder)
+        self._prepare(_WITHOUT_WEIGHTS, grow)
+
+    def _prepare(self, strategy: str, grow: Callable[[], Sequence[nn.Parameter]]) -> None:
         self._loop.allow_idle_agents()
         self._agent.prepare(self._module, self._clock, strategy=strategy, grow=lambda: self._add_new(grow()))
+
+    @property
+    def has_weights(self) -> bool:
+        return len(self._module) > 0
 
     def switch(self, parameters: Sequence[nn.Parameter], strategy: str) -> None:
         self._add_new(parameters)
@@ -184,6 +193,7 @@ class AgentWeightExchange:
 
     def _add_new(self, parameters: Sequence[nn.Parameter]) -> None:
         self._module.extend(parameters[len(self._module) :])
+        self._placeholder.requires_grad_(not self.has_weights)  # (a frozen parameter is in no bucket)
 
     def exchange(self, exchange: Exchange, written: Sequence[Tensor]) -> bool:
         loop = self._loop

@@ -18,6 +18,7 @@ from stretto.hooks.leader_messages import TrainingHistory
 from stretto.hooks.shared.checkpoints import list_whole, step_of
 from stretto.joined.launch import Launch
 from stretto.joined.machine.backup import FoundBackup, MachineBackup
+from stretto.joined.machine.disk_tensors import DiskTensors
 from stretto.joined.machine.host import ThisHost
 from stretto.joined.machine.library import Collectives
 from stretto.joined.machine.memory import SharedMemory
@@ -30,6 +31,7 @@ from stretto.joined.protocol.attendance import reach
 from stretto.joined.protocol.disk import Disk, Extras, Saved
 from stretto.joined.protocol.divisions import division_of, sync_mode_of
 from stretto.joined.protocol.gathering import gather
+from stretto.joined.protocol.layout import count_weights
 from stretto.joined.protocol.leadership import seniority
 from stretto.joined.protocol.ports import Script
 from stretto.joined.protocol.record import Record
@@ -45,6 +47,8 @@ from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder, host_folder
 
 _KEEP_SECONDS: Final = 600.0
 """While its script is away, a machine keeps its last complete state this long. Then it saves the weights alone."""
+_FEW_WEIGHTS: Final = 1 << 20
+"""A copy of so many takes no longer than the rest of a round."""
 
 
 class ThisDisk(Disk):
@@ -53,14 +57,26 @@ class ThisDisk(Disk):
     A machine of ``--local`` has no folder of a run, and saves only final weights that its script has not.
     """
 
-    def __init__(self, launch: Launch, host: ThisHost, group: Collectives, model: Model, memory: SharedMemory) -> None:
+    def __init__(
+        self,
+        launch: Launch,
+        host: ThisHost,
+        group: Collectives,
+        model: Model,
+        memory: SharedMemory,
+        on_disk: DiskTensors,
+    ) -> None:
         super().__init__()
         self._launch = launch
         self._host = host
         self._group = group
         self._model = model
         self._folder = RunFolder(name, group.label) if (name := os.environ.get(RUN_VARIABLE)) else None
-        self._kept = ScriptState(group.label, memory)
+        self._on_disk = on_disk
+        self._state_of_weights = RunState()
+        """That of the last round which has copied the scripts' weights."""
+        self._leads = False
+        self._kept = ScriptState(group.label, memory, on_disk)
         self._kept_at = -math.inf
         self._found: SavedRun | None = None
         self._resume_source: Status | None = None
@@ -102,7 +118,16 @@ class ThisDisk(Disk):
             self._host.script.buffers = extras.buffers
 
     def advance(self, change: Callable[[], RunState]) -> RunState:
-        return change() if self._saver is None else self._saver.advance(change)
+        state = change() if self._saver is None else self._saver.advance(change)
+        if not self._model.skipped_rounds:
+            self._state_of_weights = state
+        return state
+
+    @property
+    def wants_weights(self) -> bool:
+        """The other machines save when the leader does. Else each would have its own rounds that copy the weights."""
+        is_due = self._leads and self._saver is not None and self._saver.is_due
+        return is_due or self.is_stopping or count_weights(self._model.slots) <= _FEW_WEIGHTS
 
     def amend(self, change: Callable[[RunState], RunState]) -> None:
         if self._saver is not None:
@@ -122,7 +147,7 @@ class ThisDisk(Disk):
 
     def _snapshot_if_better(self, state: RunState) -> SavedRun | None:
         """A slightly older state that is complete is worth more, unless it does not know that a training has ended."""
-        saved = self._snapshot(state)
+        saved = None if self._model.skipped_rounds else self._snapshot(state)
         if saved is None or saved.header.is_complete or is_at_end(state):
             return saved
         is_training = self._kept.has_skipped and not state.of(self._machine).is_behind
@@ -130,6 +155,7 @@ class ThisDisk(Disk):
         return None if is_recent and self._folder is not None and self._folder.has_saved_state else saved
 
     def on_statuses(self, statuses: Sequence[Status], state: RunState) -> None:
+        self._leads = state.leader in (self._machine, None)
         if self._backup is not None:
             self._backup.follow(state.leader, self._machine)
         others = {s.machine: s.label for s in statuses if s.machine is not None and s.label != self._group.label}
@@ -144,7 +170,9 @@ class ThisDisk(Disk):
             return
         self._kept.keep_history(self._host.script)
         self._kept_at = time.monotonic()
-        if self._saver is not None and script.is_waiting and sync_mode_of(self._model.config, state).is_synchronous:
+        if self._model.skipped_rounds:
+            self._kept.skip_optimizer()
+        elif self._saver is not None and script.is_waiting and sync_mode_of(self._model.config, state).is_synchronous:
             # A training may end after any full sync. That state is always saved, so it needs the optimizer's part.
             may_end = state.sharing.last_full_sync == state.global_step
             is_needed = may_end or self._saver.is_due or self.is_stopping
@@ -175,7 +203,7 @@ class ThisDisk(Disk):
     def find_saved(self) -> Saved | None:
         paths = self._find_files()
         own = self._restore_if_better(self._read_first(paths))
-        self._found = fetch_saved(self._group, own)
+        self._found = fetch_saved(self._group, own, self._on_disk)
         if self._found is None:
             if any(gather(self._group, bool(paths), bool).values()):
                 raise DataError(
@@ -286,9 +314,11 @@ class ThisDisk(Disk):
         return self._result.is_ready(machine, source, self._model.config)
 
     def deliver(self, holders: Sequence[Status], machine: int | None, state: RunState) -> bool:
+        if self._model.skipped_rounds:
+            state = self._state_of_weights
         if self._folder is not None:
             self._keep_final(self._folder, state)
-        weights = sum(math.prod(slot.shape) for slot in self._model.slots)
+        weights = count_weights(self._model.slots)
         is_saved = self._result.deliver(holders, machine, weights, lambda: self._offer_final(state))
         if self._launch.output and not is_saved and (last := reach(holders[0], state)) > state.global_step:
             self._say(f"the final weights are those after step {state.global_step:,} of {last:,}, the last shared ones")

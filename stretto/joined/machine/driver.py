@@ -10,6 +10,7 @@ import torch
 from stretto.joined.launch import Launch
 from stretto.joined.machine.adapter import Connection
 from stretto.joined.machine.disk import ThisDisk
+from stretto.joined.machine.disk_tensors import DiskTensors
 from stretto.joined.machine.gradients import GradientBuffer
 from stretto.joined.machine.host import ThisHost
 from stretto.joined.machine.memory import SharedMemory
@@ -17,6 +18,7 @@ from stretto.joined.machine.model import Model
 from stretto.joined.protocol.machine import Machine
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.launch.roles import RoleFile
+from stretto.launch.state_folder import state_folder
 from stretto.monitoring.overview import Overview
 
 
@@ -27,9 +29,10 @@ def make_machine(connection: Connection, launch: Launch, gpu: torch.device | Non
     role_file = RoleFile(Path(os.environ["STRETTO_STATE"]), connection.label)
     host = ThisHost(launch, memory, connection.label, config.machines, connection.event_log, role_file)
     host.show(Overview())  # (so the page never takes the agent for the training)
-    model = Model(connection.make_collectives(), connection.make_weight_exchange(gpu), memory, host, config)
+    on_disk = DiskTensors(state_folder())
+    model = Model(connection.make_collectives(), connection.make_weight_exchange(gpu), memory, host, config, on_disk)
     group = connection.make_collectives()
-    disk = ThisDisk(launch, host, group, model, memory)
+    disk = ThisDisk(launch, host, group, model, memory, on_disk)
     machine = Machine(host, group, GradientBuffer(group, memory), model, disk)
     machine.enter()
     return machine, disk

@@ -160,7 +160,7 @@ class ThisHost:
         working_folder.remove_mark(self.mark)
         self.mark = ""
 
-    def check_memory(self, slots: Sequence[Slot]) -> None:
+    def check_memory(self, slots: Sequence[Slot], *, has_local_steps: bool) -> None:
         """Only warn: the need is an estimate, and there may be swap space."""
-        if warning := find_lack_of_memory(slots, free_memory(), self._sharing_memory):
+        if warning := find_lack_of_memory(slots, free_memory(), self._sharing_memory, has_local_steps=has_local_steps):
             report(CommonWarning(warning) if self._sharing_memory > 1 else HostWarning(warning))

@@ -62,23 +62,28 @@ class Collectives(Group, Protocol):
 class WeightExchange(Protocol):
     """Averages parameters that the scripts have trained, and owns the shared weights and the outer optimizer's state.
 
-    It allocates both in :meth:`begin`. The shared weights are those that all machines had after the last exchange.
+    It allocates both when it gets the parameters. The shared weights are those that all machines had after the last
+    exchange.
     """
 
     def begin(
-        self,
-        parameters: Sequence[nn.Parameter],
-        strategy: str,
-        grow: Callable[[], Sequence[nn.Parameter]],
-        *,
-        follows_schedule: bool,
+        self, parameters: Sequence[nn.Parameter], strategy: str, grow: Callable[[], Sequence[nn.Parameter]]
     ) -> None:
-        """Call this once, when the parameters have their first values.
+        """Call this once, when the parameters have their first values. The strategy decides what each exchange has.
 
         Args:
             grow: is called if the others train more than this machine. It adds the next parameters, and returns all.
-            follows_schedule: whether the strategy decides what each exchange includes. Otherwise the protocol does.
         """
+
+    def begin_without_weights(self, grow: Callable[[], Sequence[nn.Parameter]]) -> None:
+        """Call this in place of :meth:`begin`, if the protocol decides what each exchange has.
+
+        The parameters come with :meth:`switch`, or from ``grow``. Until then, an exchange only lets machines join.
+        """
+
+    @property
+    def has_weights(self) -> bool:
+        """Whether it has got any parameters."""
 
     def switch(self, parameters: Sequence[nn.Parameter], strategy: str) -> None:
         """Continue with this strategy, and with any parameters that were appended. The weights must be equal."""

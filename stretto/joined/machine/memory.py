@@ -12,6 +12,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
+from stretto.core.allocator import discard_pages
 from stretto.core.linux import memory_file
 from stretto.core.storages import own_storage
 from stretto.hooks.messages import (
@@ -32,7 +33,7 @@ _ALIGNMENT: Final = 64
 
 
 class SharedMemory:
-    """Holds each slot once, as float32 or float64.
+    """Has a place for each slot, as float32 or float64.
 
     Attributes:
         file: the descriptor of the memory.
@@ -43,6 +44,7 @@ class SharedMemory:
         self.file = memory_file("stretto join")
         self.offsets: dict[Slot, int] = {}
         self.size = HEADER_BYTES
+        self._of_slots: list[Tensor] = []
         self._scratch = 0, torch.empty(0, dtype=torch.uint8)
         os.ftruncate(self.file, self.size)
         self._header = memoryview(mmap.mmap(self.file, HEADER_BYTES)).cast("q")
@@ -92,15 +94,24 @@ class SharedMemory:
 
     def add(self, slots: Sequence[Slot]) -> list[Tensor]:
         """Make room for these slots, and return their tensors, which are zeros."""
-        starts = _lay_out(map(_count_bytes, slots))
+        starts = lay_out(map(_count_bytes, slots))
         offset, memory = self.grow(starts[-1])
+        self._of_slots.append(memory)
         self.offsets |= {slot: offset + start for slot, start in zip(slots, starts, strict=False)}
         pieces = [memory[start:][: _count_bytes(slot)] for slot, start in zip(slots, starts, strict=False)]
         return [own_storage(x).view(_dtype(slot)).view(slot.shape) for slot, x in zip(slots, pieces, strict=True)]
 
+    def release_slots(self) -> None:
+        """Give their memory back to the system until they are written again. Their values are lost."""
+        for memory in self._of_slots:
+            discard_pages(memory)
+
+    def release_scratch(self) -> None:
+        discard_pages(self._scratch[1])
+
     def scratch(self, likes: Sequence[Tensor]) -> list[tuple[int, Tensor]]:
         """Return tensors like these, each with its offset. They are valid until the next call."""
-        starts = _lay_out(x.nbytes for x in likes)
+        starts = lay_out(x.nbytes for x in likes)
         if starts[-1] > len(self._scratch[1]):
             self._scratch = self.grow(4 * starts[-1])  # (only the pages that are written take memory)
         offset, memory = self._scratch
@@ -115,7 +126,7 @@ class SharedMemory:
         return offset, torch.frombuffer(mmap.mmap(self.file, nbytes, offset=offset), dtype=torch.uint8)
 
 
-def _lay_out(sizes: Iterable[int]) -> list[int]:
+def lay_out(sizes: Iterable[int]) -> list[int]:
     """Return where each size begins, and where the last one ends."""
     return [0, *accumulate(_round_up(size, _ALIGNMENT) for size in sizes)]
 

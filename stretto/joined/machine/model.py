@@ -1,10 +1,15 @@
-"""A machine's copy of the trained weights, in the memory that the script's ranks write and read."""
+"""A machine's copy of the trained weights, in the memory that the script's ranks write and read.
+
+Local steps need that memory all the time, and the library's shared weights and outer state beside it. An all-reduce
+needs none of them. So until local steps begin, the shared weights are *parked* on the disk, and are in the memory only
+during a round that copies them.
+"""
 
 from __future__ import annotations
 
 import math
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from itertools import accumulate
 from typing import Final
 
@@ -16,13 +21,17 @@ from torch import Tensor, nn
 from stretto.checkpoint.state_tree import dtype_named, flatten
 from stretto.core.storages import byte_view, own_storage
 from stretto.errors import NetworkError, TurnedAway
+from stretto.joined.machine.disk_tensors import DiskTensors
 from stretto.joined.machine.library import Collectives, WeightExchange
 from stretto.joined.machine.memory import SharedMemory
+from stretto.joined.machine.parked_weights import ParkedWeights
 from stretto.joined.machine.updates import Updates, divide
+from stretto.joined.protocol.divisions import sync_mode_of
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.ports import Block, Bucket, Exchange, Host, Script
 from stretto.joined.protocol.run_state import RunConfig, RunState
+from stretto.joined.protocol.state_transfer import BUCKET_BYTES
 from stretto.joined.saved.header import Header
 from stretto.joined.saved.run import SavedRun
 from stretto.joined.strategy import default_strategy
@@ -36,18 +45,26 @@ _LAST_BITS: Final = 2.0**-22
 class Model:
     """Exchanges the slots with the other machines. Implements :class:`stretto.joined.protocol.ports.Weights`.
 
-    With the default strategy, the memory has the shared weights after each round.
+    With local steps of the default strategy, the memory has the shared weights after each round.
 
     Args:
         config: holds until the machines have agreed on one.
+        disk: has the parked weights.
 
     Attributes:
         slots: the tensor of each slot.
         drift: how far a machine was from the mean in the last exact exchange, as a fraction of the update's norm.
+        skipped_rounds: the rounds since the shared weights were the scripts' weights.
     """
 
     def __init__(
-        self, collectives: Collectives, exchange: WeightExchange, memory: SharedMemory, host: Host, config: RunConfig
+        self,
+        collectives: Collectives,
+        exchange: WeightExchange,
+        memory: SharedMemory,
+        host: Host,
+        config: RunConfig,
+        disk: DiskTensors,
     ) -> None:
         self._collectives = collectives
         self._exchange = exchange
@@ -59,8 +76,17 @@ class Model:
         self._blocks: dict[int, Block] = {}
         """The blocks, by the ``id`` of their parameters."""
         self.drift = 0.0
+        self.skipped_rounds = 0
         self._stages = 0
-        self.updates = Updates(memory, self._parameters, exchange.shared_tensors)
+        self._has_begun = False
+        self._has_local_steps = False
+        self._parked = ParkedWeights(disk)
+        self._is_in_memory = False
+        self.updates = Updates(memory, self._parameters, self._shared_tensors)
+
+    def _shared_tensors(self) -> Mapping[int, Tensor]:
+        """Return the shared weights, by the ``id`` of their parameters."""
+        return self._exchange.shared_tensors() if self._exchange.has_weights else self._parked.tensors
 
     @property
     def fragments(self) -> int:
@@ -96,7 +122,7 @@ class Model:
         self._collectives.keep_record(zlib.compress(msgspec.msgpack.encode(config)))
 
     def _allocate(self, slots: Sequence[Slot]) -> None:
-        self._host.check_memory(slots)
+        self._host.check_memory(slots, has_local_steps=self._has_local_steps)
         self.slots |= zip(slots, self._memory.add(slots), strict=True)
         for block in divide(slots) if self.config.is_default else map(Block, slots):
             x = self.slots[block.slot]
@@ -108,22 +134,72 @@ class Model:
         self._stages += 1
 
     def _begin(self) -> None:
-        config = self.config
-        parameters = list(self._parameters.values())
-        self._exchange.begin(parameters, config.strategy, self._add_next_stage, follows_schedule=not config.is_default)
+        self._has_begun = True
+        if self.config.is_default:
+            self._exchange.begin_without_weights(self._grow)
+        else:
+            self._exchange.begin(list(self._parameters.values()), self.config.strategy, self._grow)
 
     def _switch(self, strategy: str) -> None:
         self._exchange.switch(list(self._parameters.values()), strategy)
+        self._parked.clear()
+
+    # The parked weights
+
+    def unpark(self) -> None:
+        """Put the shared weights into the memory, where scripts can read them, and overwrite them with their own."""
+        if not self._is_in_memory:
+            self._parked.copy_to(self._parameters.values())
+            self._is_in_memory = True
+
+    def park(self) -> None:
+        """Free that memory, unless local steps have begun."""
+        if self._is_in_memory and not self._exchange.has_weights:
+            self._memory.release_slots()
+            self._is_in_memory = False
+
+    def begin_local_steps(self) -> None:
+        """Keep the weights in the memory from now on. All machines call it before they exchange updates."""
+        self._has_local_steps = True
+        if self._has_begun and not self._exchange.has_weights:
+            self._host.check_memory(list(self.slots), has_local_steps=True)
+            self.unpark()
+            self._switch(self.config.strategy)
+
+    def skip_round(self) -> None:
+        """The scripts have equal weights, and keep them to themselves."""
+        self.skipped_rounds += 1
+        self.drift = 0.0
 
     # A machine that joins a run in progress
 
     def join(self) -> None:
         """Wait for a round of the other machines, which gives this machine their weights."""
-        if not self.slots:
+        self.park()
+        self._parked.clear()
+        if not self._has_begun:
             self._fetch_record()
+            self._has_local_steps = not self.config.is_default
             self._allocate(self.config.stages[0])
             self._begin()
         self._exchange.join()
+
+    def catch_up(self, sender: int) -> None:
+        """Give the machines that have joined what their exchange has not: the parked weights of the ``sender``.
+
+        All machines call it. If the sender is lost meanwhile, they repeat that with another one.
+        """
+        own = [(self.config, self.skipped_rounds)] if sender == self._collectives.label else []
+        if not (found := gather(self._collectives, own, list[tuple[RunConfig, int]]).get(sender)):
+            return
+        config, self.skipped_rounds = found[0]
+        if self._exchange.has_weights:
+            return
+        self.publish(replace(self.config, strategy=config.strategy, stages=config.stages))
+        for slots in config.stages[self._stages :]:
+            self._allocate(slots)
+        self._parked.make_room(self._parameters.values())
+        self._collectives.broadcast([self._parked.tensors[key] for key in self._blocks], [sender])
 
     def _fetch_record(self) -> None:
         """Ask the other machines for their record, and wait until they train more than this machine has.
@@ -143,10 +219,15 @@ class Model:
             self._host.sleep(0.5)
         raise TurnedAway("this machine cannot join, because the other machines do not answer; they may have finished")
 
-    def _add_next_stage(self) -> list[nn.Parameter]:
-        if self._stages == len(self.config.stages):
-            self._fetch_record()
-        self._allocate(self.config.stages[self._stages])
+    def _grow(self) -> list[nn.Parameter]:
+        """The other machines exchange more weights than this one. Add the next ones, and return all."""
+        self._has_local_steps = True
+        if self._exchange.has_weights:
+            if self._stages == len(self.config.stages):
+                self._fetch_record()
+            self._allocate(self.config.stages[self._stages])
+        else:
+            self._host.check_memory(list(self.slots), has_local_steps=True)
         return list(self._parameters.values())
 
     # The saved run
@@ -154,17 +235,18 @@ class Model:
     @property
     def is_growing(self) -> bool:
         """Whether some slots have no shared weights yet."""
-        return len(self._blocks) != len(self._exchange.shared_tensors())
+        return len(self._blocks) != len(self._shared_tensors())
 
     def snapshot(self, state: RunState) -> SavedRun:
         """Return the run between two rounds. Its tensors are not copied."""
-        shared = self._exchange.shared_tensors()
-        outer = flatten(self._exchange.outer_state())
+        shared = self._shared_tensors()
+        has_weights = self._exchange.has_weights
+        outer = flatten(self._exchange.outer_state() if has_weights else [])
         blocks, buckets = self._layout()
         header = Header(
             config=self.config,
             state=state,
-            strategy=str(self._exchange.strategy),
+            strategy=str(self._exchange.strategy) if has_weights else self.config.strategy,
             blocks=blocks,
             buckets=buckets,
             outer=outer.metadata.decode(),
@@ -175,21 +257,28 @@ class Model:
         """Return the slot of each block, and the blocks of each bucket."""
         slots = {slot: i for i, slot in enumerate(self.slots)}
         blocks = {key: i for i, key in enumerate(self._blocks)}
-        buckets = [[blocks[id(p)] for p in bucket] for bucket in self._exchange.buckets]
+        exchanged = self._exchange.buckets if self._exchange.has_weights else []
+        buckets = [[blocks[id(p)] for p in bucket] for bucket in exchanged]
         return [slots[block.slot] for block in self._blocks.values()], buckets
 
     def load(self, saved: SavedRun) -> None:
         """Load a saved run. Its slots are added stage by stage, as on a machine that joins later."""
         header = saved.header
-        weights = saved.weights()
-        self.publish(header.config)
+        weights = saved.blocks()
+        self._has_local_steps = not sync_mode_of(header.config, header.state).is_synchronous
+        self.publish(replace(header.config, strategy=header.strategy) if header.config.is_default else header.config)
+        self.unpark()
         for index, slots in enumerate(header.config.stages):
             self._allocate(slots)
             for slot in slots:
-                self.slots[slot].copy_(weights.pop(slot))
+                torch.cat([x.reshape(-1) for x in weights.pop(slot)], out=self.slots[slot].view(-1))
             if not index:
                 self._begin()
-        if self._stages > 1 or header.strategy != str(self._exchange.strategy):
+        if not self._has_local_steps:
+            self._parked.copy_from(self._parameters.values())
+            self.park()
+            return
+        if header.config.is_default or self._stages > 1 or header.strategy != str(self._exchange.strategy):
             self._switch(header.strategy)
         if header.config.is_default:  # (a named schedule begins again)
             self._exchange.skip_steps(header.state.steps)
@@ -205,7 +294,7 @@ class Model:
 
         If the training has started again, slots may have their room already.
         """
-        if self.slots:
+        if self._exchange.has_weights:
             self._exchange.synchronize()
         if lacking := [slot for slot in slots if slot not in self.slots]:
             self._allocate(lacking)
@@ -228,16 +317,29 @@ class Model:
         config = self.config
         known = {slot for stage in config.stages for slot in stage}.intersection(slots)
         if known:
-            self._exchange.start_from([p for block, p in self._parameters.items() if block.slot in known])
+            self._start_from(known)
+            self.skipped_rounds = 0
         if not (slots := [slot for slot in slots if slot not in known]):
             return
         named = None if config.is_default else config.options.strategy
         strategy = named or default_strategy(len(self._parameters), equalizes=equalizes)
-        self.publish(replace(config, strategy=config.strategy or strategy, stages=[*config.stages, list(slots)]))
-        if config.stages:
-            self._switch(strategy)
-        else:
+        if not config.stages:
+            strategy = config.strategy or strategy
+        self.publish(replace(config, strategy=strategy, stages=[*config.stages, list(slots)]))
+        if not config.stages:
             self._begin()
+        if not self._has_local_steps:
+            self._start_from(set(slots))
+        elif config.stages or config.is_default:
+            self._switch(strategy)
+
+    def _start_from(self, slots: Container[Slot]) -> None:
+        """Make the values in the memory, which are equal on all machines, the shared weights."""
+        parameters = [p for block, p in self._parameters.items() if block.slot in slots]
+        if self._exchange.has_weights:
+            self._exchange.start_from(parameters)
+        else:
+            self._parked.copy_from(parameters)
 
     def stop_equalizing(self) -> None:
         self._switch(default_strategy(len(self._parameters), equalizes=False))
@@ -272,6 +374,8 @@ class Model:
         complete = self._collectives.count(has_written)
         if script is not None and complete == len(bucket.sources):
             script.copy_state(offsets, writes=False)
+        if bucket.nbytes > BUCKET_BYTES:  # (one large tensor)
+            self._memory.release_scratch()
 
     def _find_unequal(self, exchange: Exchange) -> list[Slot]:
         """Return the slots that may have to travel. After all-reduces, usually all machines have written the same."""
@@ -292,7 +396,8 @@ class Model:
             size = math.hypot(*(float(x.norm()) for slot, x in self.slots.items() if slot in unequal))
             own.append((sketch, self.updates.measure(list(self._parameters)), size))
         found = gather(self._collectives, own, list[tuple[list[float], float, float]])
-        return _find_drift([one for sent in found.values() for one in sent])
+        # An update over several intervals is longer than that of one, by about the root of their number or more.
+        return _find_drift([one for sent in found.values() for one in sent]) * math.sqrt(1 + self.skipped_rounds)
 
     def _unite_written(self, exchange: Exchange) -> list[Tensor]:
         """Give all machines the mean of what scripts have written, and return these parameters."""
@@ -302,11 +407,15 @@ class Model:
         for slot in unequal:
             if sources := tuple(label for label, tensors in exchange.written.items() if slot.tensor in tensors):
                 by_sources.setdefault(sources, []).append(slot)
+        is_complete = bool(exchange.written)
         for sources, slots in by_sources.items():
             self._collectives.average([self.slots[slot] for slot in slots], sources, exchange.share)
             if self._are_lost(sources):
                 self._host.warn("the machines whose scripts had edited weights were lost, and so is that edit")
                 self.updates.discard([block for block in self._parameters if block.slot in slots])
+                is_complete = False
+        if is_complete:
+            self.skipped_rounds = 0
         written = frozenset[str]().union(*exchange.written.values())
         return [p for block, p in self._parameters.items() if block.slot.tensor in written]
 
@@ -320,7 +429,11 @@ class Model:
         Raises:
             CutOff: the others have gone on without this machine. :meth:`join` follows.
         """
-        return self._exchange.exchange(exchange, self._unite_written(exchange))
+        written = self._unite_written(exchange)
+        if self._exchange.has_weights:
+            return self._exchange.exchange(exchange, written)
+        self._parked.copy_from(written)
+        return not exchange.admits or self._exchange.exchange(exchange, [])
 
 
 def _find_drift(machines: Sequence[tuple[list[float], float, float]]) -> float:

@@ -1,4 +1,4 @@
-"""A copy of a script's optimizer state, for the saved run."""
+"""A copy of a script's optimizer state, for the saved run. Only a few tensors at a time pass through the memory."""
 
 from __future__ import annotations
 
@@ -9,19 +9,21 @@ from torch import Tensor
 
 from stretto.hooks.messages import StateTensor
 from stretto.hooks.script.optimizer_transfer import SAVED_STEP
+from stretto.joined.machine.disk_tensors import DiskTensors
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.ports import Script
 from stretto.joined.protocol.state_transfer import pack_buckets
 from stretto.joined.saved.run import OptimizerState
 
 
-def copy_from(script: Script, memory: SharedMemory, global_step: int) -> OptimizerState | None:
+def copy_from(script: Script, memory: SharedMemory, disk: DiskTensors, global_step: int) -> OptimizerState | None:
     """Return the state of a script that waits at a sync point; None if it ends meanwhile."""
     entries = script.list_optimizer_state()
-    copies: dict[str, Tensor] = {}
+    copies = dict(zip((x.name for x in entries), disk.empty_like(_bytes_like(entries)), strict=True))
     for offsets, views in _lay_out(entries, memory):
         script.copy_state(offsets, writes=True)
-        copies |= {name: view.clone() for name, view in views.items()}
+        for name, view in views.items():
+            copies[name].copy_(view)
     return OptimizerState(global_step, entries, [copies[x.name] for x in entries]) if script.is_waiting else None
 
 
@@ -42,6 +44,10 @@ def _lay_out(
 ) -> Iterator[tuple[dict[str, int], dict[str, Tensor]]]:
     """Yield the places of a few tensors at a time, so that the shared memory stays small."""
     for bucket in pack_buckets(((), x) for x in entries):
-        likes = [torch.empty(x.nbytes, dtype=torch.uint8, device="meta") for x in bucket.tensors]
-        places = dict(zip((x.name for x in bucket.tensors), memory.scratch(likes), strict=True))
+        places = dict(zip((x.name for x in bucket.tensors), memory.scratch(_bytes_like(bucket.tensors)), strict=True))
         yield {name: offset for name, (offset, _) in places.items()}, {name: x for name, (_, x) in places.items()}
+    memory.release_scratch()
+
+
+def _bytes_like(entries: Sequence[StateTensor]) -> list[Tensor]:
+    return [torch.empty(x.nbytes, dtype=torch.uint8, device="meta") for x in entries]

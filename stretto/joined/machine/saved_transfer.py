@@ -8,6 +8,7 @@ import torch
 
 from stretto.checkpoint.state_tree import dtype_named
 from stretto.errors import NetworkError
+from stretto.joined.machine.disk_tensors import DiskTensors
 from stretto.joined.machine.library import Collectives
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.saved.header import Header
@@ -16,22 +17,25 @@ from stretto.joined.saved.run import SavedRun
 _LOST_WITH_RUN: Final = "a machine was lost while it sent the saved run; start the run again with --resume"
 
 
-def fetch_saved(group: Collectives, own: SavedRun | None) -> SavedRun | None:
+def fetch_saved(group: Collectives, own: SavedRun | None, disk: DiskTensors) -> SavedRun | None:
     """Return the latest run that any machine has saved, a complete one first. All machines call it together."""
     reached = (own.header.is_complete, own.header.state.steps, own.header.state.round) if own is not None else ()
     found = gather(group, tuple(map(int, reached)), tuple[int, ...])
     source = max(found, key=found.__getitem__)
-    return _receive(group, own if source == group.label else None, source) if found[source] else None
+    return _receive(group, own if source == group.label else None, source, disk) if found[source] else None
 
 
-def _receive(group: Collectives, own: SavedRun | None, source: int) -> SavedRun:
+def _receive(group: Collectives, own: SavedRun | None, source: int, disk: DiskTensors) -> SavedRun:
     offer = [(own.header, [(tuple(x.shape), str(x.dtype)) for x in own.tensors])] if own is not None else []
     found = gather(group, offer, list[tuple[Header, list[tuple[tuple[int, ...], str]]]])
     if source not in found:
         raise NetworkError(_LOST_WITH_RUN)
     header, kinds = found[source][0]
-    empty = (torch.empty(shape, dtype=dtype_named(dtype.removeprefix("torch."))) for shape, dtype in kinds)
-    saved = own or SavedRun(header, list(empty))
+    likes = [torch.empty(shape, dtype=dtype_named(name.removeprefix("torch.")), device="meta") for shape, name in kinds]
+    saved = SavedRun(header, disk.empty_like(likes))
+    if own is not None:  # (a broadcast writes into its tensors, and so would move those of a file into the memory)
+        for copy, x in zip(saved.tensors, own.tensors, strict=True):
+            copy.copy_(x)
     group.broadcast(saved.tensors, [source])
     if source not in group.labels:
         raise NetworkError(_LOST_WITH_RUN)

@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
+from zlib import crc32
 
 from stretto.core import native, user_messages
 from stretto.core.logging import logger
@@ -25,6 +26,7 @@ from stretto.hooks.messages import (
     Add,
     Arrival,
     Buffer,
+    DigestWeights,
     ListOptimizerState,
     Order,
     Read,
@@ -289,6 +291,15 @@ class RunningScript:
         )
 
     # In a round
+
+    def digest_weights(self) -> int | None:
+        """Return a checksum of the trained weights; None if they are not finite, or if a rank has ended."""
+        ranks = [replicas[0] for replicas in find_replicas(self._holders)]
+        self._order(dict.fromkeys(ranks, DigestWeights()))
+        if not self.is_waiting:
+            return None
+        found = [decode(self._ranks.answers[rank]).checksum for rank in ranks]
+        return None if None in found else crc32(str(found).encode())
 
     def write(self, blocks: Iterable[Block], *, initial: bool = False) -> None:
         """Let the ranks write these blocks into the shared memory. Ranks that hold the same slots take turns."""

@@ -12,6 +12,7 @@ from stretto.hooks.leader_messages import TrainingHistory
 from stretto.hooks.shared.checkpoints import list_whole
 from stretto.joined.machine import optimizer_state
 from stretto.joined.machine.checkpoints import Checkpoints, take_from
+from stretto.joined.machine.disk_tensors import DiskTensors
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.script import RunningScript
 from stretto.joined.protocol.ports import Script
@@ -30,9 +31,10 @@ class ScriptState:
         has_skipped: whether the optimizer state of the last round was not worth a copy.
     """
 
-    def __init__(self, label: int, memory: SharedMemory) -> None:
+    def __init__(self, label: int, memory: SharedMemory, disk: DiskTensors) -> None:
         self._label = label
         self._memory = memory
+        self._disk = disk
         self._checkpoints: Checkpoints | None = None
         self._round_at = time.monotonic()
         self._copy_seconds = 0.0
@@ -110,8 +112,14 @@ class ScriptState:
         self._round_at = begun
         self.optimizer = None
         if not self.has_skipped:
-            self.optimizer = optimizer_state.copy_from(script, self._memory, global_step)
+            self.optimizer = optimizer_state.copy_from(script, self._memory, self._disk, global_step)
             self._copy_seconds = time.monotonic() - begun
+
+    def skip_optimizer(self) -> None:
+        """The round has not copied the weights, without which the optimizer state is of no use."""
+        self.has_skipped = True
+        self._round_at = time.monotonic()
+        self.optimizer = None
 
     def optimizer_at(self, global_step: int) -> OptimizerState | None:
         state = self.optimizer

@@ -16,8 +16,10 @@ _SAME_FROZEN: Final = (
     "load it in the same dtype everywhere. If the script computes or draws them, save them once, and let "
     "all machines load that file"
 )
-_BYTES_PER_WEIGHT: Final = 22
-"""The most that was measured: the present and the shared weights, the momentum, gradients and optimizer state."""
+_BYTES_FOR_ALL_REDUCE: Final = 8
+"""For each weight: its exact gradient, and its value in a round that copies it."""
+_BYTES_FOR_LOCAL_STEPS: Final = 22
+"""The most that was measured: the present and the shared weights, the momentum, and the state for a newcomer."""
 
 
 def check_first_reports(participants: Sequence[Participant]) -> None:
@@ -58,15 +60,15 @@ def find_misfit(one: Participant, slots: Collection[Slot], frozen_of_run: bytes)
     return None
 
 
-def count_memory(slots: Collection[Slot]) -> int:
+def count_memory(slots: Collection[Slot], *, has_local_steps: bool) -> int:
     """Return the bytes that a machine process needs for these slots."""
-    return count_weights(slots) * _BYTES_PER_WEIGHT
+    return count_weights(slots) * (_BYTES_FOR_LOCAL_STEPS if has_local_steps else _BYTES_FOR_ALL_REDUCE)
 
 
-def find_lack_of_memory(slots: Collection[Slot], free: int, machines: int) -> str | None:
+def find_lack_of_memory(slots: Collection[Slot], free: int, machines: int, *, has_local_steps: bool) -> str | None:
     """Return a warning if this number of machine processes need more than ``free`` bytes for these slots."""
     weights = count_weights(slots)
-    needed = count_memory(slots) * machines
+    needed = count_memory(slots, has_local_steps=has_local_steps) * machines
     if needed <= free:
         return None
     who = f"the {machines} machines of --local need" if machines > 1 else "this machine needs"

@@ -55,6 +55,11 @@ class Disk:
     def on_statuses(self, statuses: Sequence[Status], state: RunState) -> None:
         """Note which machines lead and train."""
 
+    @property
+    def wants_weights(self) -> bool:
+        """Whether it would save the run after the next round, or a copy of the weights costs next to nothing."""
+        return True
+
     def keep(self, script: Script, state: RunState) -> None:
         """A round ends with this state. Keep what the saved run needs of the script, which has taken part."""
 

@@ -45,18 +45,25 @@ def find_difference(own: bytes, other: bytes) -> str | None:
     if own == other:
         return None
     first, second = (msgspec.json.decode(zlib.decompress(x), type=list[FrozenTensor]) for x in (own, other))
-    if name := _find_unmatched(first, second):
-        return f"{name} of the former is different or missing on the latter"
-    if name := _find_unmatched(second, first):
-        return f"{name} of the latter is different or missing on the former"
+    of_first = _find_unmatched(first, second)
+    of_second = _find_unmatched(second, first)
+    if of_first and (of_second or _has_model_of(second, of_first)):
+        return f"{of_first[0]} of the former is different or missing on the latter"
+    if of_second and _has_model_of(first, of_second):
+        return f"{of_second[0]} of the latter is different or missing on the former"
     return None
 
 
-def _find_unmatched(own: Sequence[FrozenTensor], other: Sequence[FrozenTensor]) -> str | None:
+def _has_model_of(tensors: Sequence[FrozenTensor], names: Sequence[str]) -> bool:
+    """A script describes only the models that it has used so far. A name begins with the class of its model."""
+    return not {x.name.partition(".")[0] for x in tensors}.isdisjoint(name.partition(".")[0] for name in names)
+
+
+def _find_unmatched(own: Sequence[FrozenTensor], other: Sequence[FrozenTensor]) -> list[str]:
     checksums = {x.checksum for x in other}
     ordered = sorted((x for x in other if x.values), key=_first_value)
     inexact = (x for x in own if x.checksum not in checksums and not _has_rounded_copy(x, ordered))
-    return next((x.name for x in inexact if not any(_differ_by_arithmetic(x, y) for y in ordered)), None)
+    return [x.name for x in inexact if not any(_differ_by_arithmetic(x, y) for y in ordered)]
 
 
 def _differ_by_arithmetic(x: FrozenTensor, y: FrozenTensor) -> bool:

@@ -238,6 +238,7 @@ class Machine:
             host=self._host.name,
             lacks_state=self._lacks_state,
             sees_newcomer=self._group.sees_newcomer,
+            wants_weights=self._disk.wants_weights,
             error=error,
             exchange_seconds=self._rounds.exchange_seconds,
             all_reduce_seconds=self._reducer.seconds,
@@ -291,12 +292,13 @@ class Machine:
         own = []
         if sender == self._group.label:
             own.append((self.state, config.division, config.machines, self._progress.recall(), self._disk.extras))
+        self._weights.catch_up(sender)
         found = gather(self._group, own, list[tuple[RunState, str, int, History, Extras]])
         if sender in found:
             self.state, division, machines, history, extras = found[sender][0]
             if division != config.division:  # The training has started again while this machine was away.
                 self._discard_training()
-                self._weights.publish(replace(config, division=division, machines=machines))
+                self._weights.publish(replace(self._weights.config, division=division, machines=machines))
             if self._lacks_state:
                 self._progress.adopt(history)
                 self._disk.adopt(extras)
@@ -421,6 +423,7 @@ class Machine:
             self._restart_if_due(statuses)
         if self.state.sharing.assignments and not any(attendance.is_active(s, self.state) for s in statuses):
             script = self.script if any(one.machine == self._share for one in participants) else None
+            self._weights.unpark()
             self.state = resuming.restore_scripts(self.state, self._group, self._disk, script)
         self._disk.record.share(self._group, statuses, self.state.leader)
         resuming.share_past(self.state, self._group, self._disk, participants, self.script)

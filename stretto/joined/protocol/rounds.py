@@ -2,6 +2,7 @@
 
 A *partial* round exchanges the fragments that are due, while the scripts train on. In a *full* round, all scripts wait.
 A full round is needed before a script evaluates or saves, for new or loaded weights, and to admit a replica.
+Between all-reduces, most rounds only compare checksums.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import Final
 
-from stretto.errors import StrettoError
+from stretto.errors import NetworkError, StrettoError
 from stretto.joined.protocol import agreement, events
 from stretto.joined.protocol.divisions import Division, division_of
 from stretto.joined.protocol.events import apply
@@ -25,7 +26,7 @@ from stretto.joined.protocol.run_state import MIN_INTERVAL, RunState
 from stretto.joined.protocol.state_transfer import StateTransfer
 from stretto.joined.protocol.status import Participant, Status, furthest_first, has_newcomer
 from stretto.joined.protocol.sync import SyncMode, cadence
-from stretto.joined.protocol.sync.all_reduce import give_up_early
+from stretto.joined.protocol.sync.all_reduce import give_up_early, may_only_compare
 from stretto.joined.protocol.sync_points import SyncPoints
 
 _MEASURED_ROUNDS: Final = 7
@@ -34,6 +35,10 @@ _MEASURED_SECONDS: Final = 5.0
 # The values of ``RunState.calls``: no script is released any more; scripts have got further steps.
 _CALLED: Final = 1
 _EXTENDED: Final = 2
+_WEIGHTS_LOST: Final = (
+    "all scripts that had the latest weights were lost at once; start the run again with --resume, which continues "
+    "from the saved state"
+)
 
 
 class Rounds:
@@ -81,6 +86,8 @@ class Rounds:
         new = find_new_slots(participants, self._weights.slots if state.round else ())
         plan = self._division.plan(state, statuses, participants, new)
         plan = self._mode(state).amend(state, plan, statuses, [*self._weights.slots, *new])
+        if not self._mode(plan.state).is_synchronous:
+            self._weights.begin_local_steps()
 
         offers = [status for status in statuses if status.machine in machines]
         must_be_full = plan.needs_full_sync or plan.is_full or bool(new) or has_newcomer(statuses)
@@ -88,6 +95,9 @@ class Rounds:
             return self._run_partial(state, plan, statuses, offers, own)
         if calls := self._call_together(state, plan, offers, own):
             return apply(state, events.FullRoundCalled(calls))
+        is_all_reduced = self._mode(state).is_synchronous and self._mode(plan.state).is_synchronous
+        if is_all_reduced and may_only_compare(plan, statuses) and self._are_weights_equal(own):
+            return self._run_without_weights(state, plan, statuses, own)
         return self._run_full(state, plan, statuses, new, own)
 
     def _call_together(self, state: RunState, plan: Plan, offers: Sequence[Status], own: SyncPoints | None) -> int:
@@ -121,12 +131,33 @@ class Rounds:
             own.end_round(after, state.cadence.stride, has_shared_weights=False)
         return after
 
+    def _are_weights_equal(self, own: SyncPoints | None) -> bool:
+        """Return whether all scripts have the same finite weights. Only a checksum leaves their devices."""
+        digest = None if own is None else own.script.digest_weights()
+        found = gather(self._group, () if digest is None else (digest,), tuple[int, ...])
+        return set(found.values()) == {(digest,)}
+
+    def _run_without_weights(
+        self, state: RunState, plan: Plan, statuses: Sequence[Status], own: SyncPoints | None
+    ) -> RunState:
+        self._weights.skip_round()
+        fragments = range(self._weights.fragments)
+        survivors = {status.machine for status in statuses if status.label in self._group.labels}
+        after = self._division.commit(plan, fragments, len(fragments), survivors)
+        after = self._adapt(state, after, plan, statuses)
+        if own is not None:
+            own.give([], after)
+            steps = self._mode(after).steps_to_next_round(after, plan, self._weights)
+            own.end_round(after, steps, has_shared_weights=True)
+        return after
+
     def _run_full(
         self, state: RunState, plan: Plan, statuses: Sequence[Status], new: NewSlots, own: SyncPoints | None
     ) -> RunState:
         mode = self._mode(state)
         if own is not None:
             own.discard()
+        self._weights.unpark()
         if new:
             self._add_slots(state, statuses, plan, new, own)
         scope = mode.find_scope(state, plan, self._weights)
@@ -136,7 +167,10 @@ class Rounds:
             plan = judge_updates(mode.check_updates(plan, norms), norms)
 
         after, is_together = self._exchange(state, plan, statuses, scope.fragments, own)
+        if self._weights.skipped_rounds and not plan.has_diverged:
+            raise NetworkError(_WEIGHTS_LOST)
         has_read_all = own is not None and self._give_weights(state, after, plan, scope.changed, own)
+        self._weights.park()
         if is_together:
             transfer = StateTransfer(self._group, self._weights, plan, statuses, None if own is None else own.script)
             if plan.needs_full_sync:

@@ -31,7 +31,7 @@ class RunConfig(Struct, kw_only=True):
         division: empty until the scripts have shown what ``--divide`` means for them.
         shape: the batch size, accumulation and world size of a shared step; see
             :class:`~stretto.hooks.shared.recipes.Recipe`.
-        strategy: the text of the strategy with which the agents began.
+        strategy: the text of the strategy for local steps. Once these have begun, the agents may change it.
         frozen: the packed description of the frozen weights; empty if it cannot be compared.
         stages: the first slots, and those that were added each time.
     """

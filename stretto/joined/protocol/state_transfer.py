@@ -20,7 +20,7 @@ from stretto.joined.protocol.replicas import ReplicaProgress
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Status
 
-_BUCKET_BYTES: Final = 16 << 20
+BUCKET_BYTES: Final = 16 << 20
 
 
 class StateTransfer:
@@ -131,7 +131,7 @@ def pack_buckets(tensors: Iterable[tuple[tuple[int, ...], StateTensor]]) -> list
     buckets: dict[tuple[tuple[int, ...], str], list[Bucket]] = {}
     for sources, x in tensors:
         alike = buckets.setdefault((sources, x.dtype), [])
-        if not alike or alike[-1].nbytes >= _BUCKET_BYTES:
+        if not alike or alike[-1].nbytes >= BUCKET_BYTES:
             alike.append(Bucket(sources, []))
         alike[-1].tensors.append(x)
     return [bucket for alike in buckets.values() for bucket in alike]

@@ -68,12 +68,16 @@ class SavedRun:
         )
         return SavedRun(header, self.tensors[: len(header.blocks)])
 
-    def weights(self) -> dict[Slot, Tensor]:
+    def blocks(self) -> dict[Slot, list[Tensor]]:
+        """Return the weights of each slot, as ranges of its rows."""
         slots = [slot for stage in self.header.config.stages for slot in stage]
         blocks: dict[Slot, list[Tensor]] = {slot: [] for slot in slots}
         for index, x in zip(self.header.blocks, self.tensors, strict=False):
             blocks[slots[index]].append(x)
-        return {slot: torch.cat(rows) if len(rows) > 1 else rows[0] for slot, rows in blocks.items()}
+        return blocks
+
+    def weights(self) -> dict[Slot, Tensor]:
+        return {slot: torch.cat(rows) if len(rows) > 1 else rows[0] for slot, rows in self.blocks().items()}
 
     def named_weights(self) -> dict[str, Tensor]:
         """Return the weights by the names of their parameters, and the buffers whose types any reader knows.

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from stretto.joined.machine import optimizer_state
+from stretto.joined.machine.disk_tensors import DiskTensors
 from stretto.joined.machine.library import Collectives
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.model import Model
@@ -71,10 +72,11 @@ class ToyDisk(Disk):
         self._model = model
         self._random = rng
         self._machine: int | None = None
+        self._wants_weights = True
 
     def find_saved(self) -> Saved | None:
         own = self._files[self._group.label].run
-        self._found = fetch_saved(self._group, None if own is None else self._copy(own))
+        self._found = fetch_saved(self._group, None if own is None else self._copy(own), DiskTensors())
         if self._found is None:
             return None
         header = self._found.header
@@ -87,10 +89,14 @@ class ToyDisk(Disk):
         else:
             self._on_dropped()
 
+    @property
+    def wants_weights(self) -> bool:
+        return self._wants_weights
+
     def keep(self, script: Script, state: RunState) -> None:
-        is_active = script.is_waiting and not state.of(script.machine).is_behind
+        is_active = script.is_waiting and not state.of(script.machine).is_behind and not self._model.skipped_rounds
         if is_active and sync_mode_of(self._model.config, state).is_synchronous:
-            self._optimizer = optimizer_state.copy_from(script, self._memory, state.global_step)
+            self._optimizer = optimizer_state.copy_from(script, self._memory, DiskTensors(), state.global_step)
 
     def _optimizer_at(self, global_step: int) -> OptimizerState | None:
         return self._optimizer if self._optimizer and self._optimizer.global_step == global_step else None
@@ -101,7 +107,9 @@ class ToyDisk(Disk):
 
     def advance(self, change: Callable[[], RunState]) -> RunState:
         state = change()
-        if self._is_due(state):
+        is_due = self._is_due(state)
+        self._wants_weights = is_due and self._model.skipped_rounds > 0
+        if is_due and not self._model.skipped_rounds:
             saved = self._model.snapshot(state).with_optimizer_state(self._optimizer_at(state.global_step))
             self._files[self._group.label].run = self._copy(saved)
         return state

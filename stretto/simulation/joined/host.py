@@ -98,7 +98,7 @@ class ToyHost:
     def keep_speed(self, machine: int, config: RunConfig, measured: float) -> None:
         """No later run reads it."""
 
-    def check_memory(self, slots: Sequence[Slot]) -> None:
+    def check_memory(self, slots: Sequence[Slot], *, has_local_steps: bool) -> None:
         """There is enough."""
 
     def remove_mark(self) -> None:

@@ -16,6 +16,7 @@ from stretto.communicator.session import Session
 from stretto.core import Network
 from stretto.errors import StrettoError
 from stretto.joined.machine.adapter import AgentCollectives, AgentWeightExchange
+from stretto.joined.machine.disk_tensors import DiskTensors
 from stretto.joined.machine.gradients import GradientBuffer
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.model import Model
@@ -45,12 +46,13 @@ class _WatchedModel(Model):
     """A model that shows its exchanges to the observer."""
 
     def __init__(self, agent: Agent, memory: SharedMemory, host: ToyHost, observer: Observer) -> None:
-        super().__init__(AgentCollectives(agent), AgentWeightExchange(agent), memory, host, observer.training.config)
+        config = observer.training.config
+        super().__init__(AgentCollectives(agent), AgentWeightExchange(agent), memory, host, config, DiskTensors())
         self._agent = agent
         self.observer = observer
 
     def copy_shared(self) -> NDArray[np.float32]:
-        shared = self._exchange.shared_tensors() if self.config.stages else {}
+        shared = self._shared_tensors()
         return np.array([shared[key].numpy() for key in self._blocks if key in shared], np.float32)
 
     def exchange(self, exchange: Exchange) -> bool:

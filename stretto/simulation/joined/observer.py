@@ -80,7 +80,8 @@ class Observer:
         other = next((snapshot for snapshot in every if snapshot.state != empty), every[0])
         self.last_met[own.name] = {snapshot.name for snapshot in every}
         who = f"after round {other.state.round}, {own.name} and {other.name} have"
-        if not np.array_equal(own.shared, other.shared):
+        is_newcomer = own.state == empty and not own.shared.size  # (it has yet to get the parked weights)
+        if not (is_newcomer or np.array_equal(own.shared, other.shared)):
             raise InvariantError(f"{who} different shared weights")
         if own.state not in (empty, other.state):
             name = next(x for x in RunState.__struct_fields__ if getattr(own.state, x) != getattr(other.state, x))

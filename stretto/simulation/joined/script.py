@@ -134,6 +134,11 @@ class ToyScript:
 
     # In a round
 
+    def digest_weights(self) -> int | None:
+        weights = self.command.weights[sorted(self.command.rows.values())]
+        self._order([(weights, 0)])
+        return zlib.crc32(weights.tobytes()) if self.is_waiting and np.isfinite(weights).all() else None
+
     def write(self, blocks: Iterable[Block], *, initial: bool = False) -> None:
         weights = self.command.start.weights if initial else self.command.weights
         self._copy([(weights[self.command.rows[b.slot]], self._memory.offsets[b.slot]) for b in blocks], writes=True)

@@ -54,7 +54,8 @@ def test_a_machine_that_is_cut_off_in_an_exchange_does_not_save_that_round(strik
     assert ends_after_fault(run(THREE))
 
 
-def test_the_run_continues_after_a_power_cut():
+def test_the_run_continues_after_a_power_cut(monkeypatch):
+    monkeypatch.setattr("stretto.simulation.joined.disk._SAVED_ROUNDS", 1.0)
     cluster = run(THREE, Fault(9.0, "blackout", (0,)))
     assert ends_after_fault(cluster) and cluster.observer.commands[-1].weights[0, 0] > 0
 

@@ -270,3 +270,40 @@ def test_a_fault_in_the_fast_forwarding_of_the_controller_is_found(monkeypatch, 
     monkeypatch.setattr(RunOrders, method, planted)
     with pytest.raises(InvariantError):
         run(sharing(2, steps=12), Fault(1.5, "crash", (1,)))
+
+
+def never_want_weights(monkeypatch):
+    monkeypatch.setattr("stretto.simulation.joined.disk._SAVED_ROUNDS", 0.0)
+
+
+def test_with_equal_weights_the_scripts_write_them_only_in_their_first_and_last_rounds(monkeypatch):
+    never_want_weights(monkeypatch)
+    steps = set()
+
+    def write(script, blocks, write=ToyScript.write, **options):
+        steps.add(script.global_step)
+        write(script, blocks, **options)
+
+    monkeypatch.setattr(ToyScript, "write", write)
+    assert ONE_MACHINE in said(run(sharing(2, steps=60)))
+    assert steps == {2, 60}
+
+
+def test_a_machine_that_replaces_a_lost_one_gets_the_weights_after_rounds_without_them(monkeypatch):
+    never_want_weights(monkeypatch)
+    text = said(run(sharing(3, steps=90), Fault(9.0, "kill", (1,)), Fault(10.0, "replace", (1,))))
+    assert ONE_MACHINE in text and "all machines have the final model" in text
+
+
+def test_a_run_stops_if_it_loses_all_scripts_that_have_weights_which_no_machine_has_copied(monkeypatch):
+    """The survivor fails in the very round that would have copied them."""
+    never_want_weights(monkeypatch)
+
+    def write(script, blocks, write=ToyScript.write, **options):
+        if script.global_step > 20:
+            script.command.end(1)
+        write(script, blocks, **options)
+
+    monkeypatch.setattr(ToyScript, "write", write)
+    cluster = run(sharing(2, steps=90), Fault(9.0, "crash", (1,)))
+    assert all("start the run again with --resume" in str(machine.error) for machine in cluster.machines.values())

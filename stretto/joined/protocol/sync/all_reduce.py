@@ -19,7 +19,7 @@ from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.plan import Plan, find_new_slots, matching_slots
 from stretto.joined.protocol.ports import Weights
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunState
-from stretto.joined.protocol.status import Participant, Status
+from stretto.joined.protocol.status import Participant, Status, has_newcomer
 from stretto.joined.protocol.sync.interface import Scope
 from stretto.joined.protocol.sync.reducer import unchecked_suspect
 
@@ -88,6 +88,18 @@ class AllReduce:
         step = max((one.report.step_seconds for one in plan.participants if one.machine in plan.weights), default=0.0)
         seconds = max(_ROUND_SECONDS, state.all_reduce.seconds.get(EXACT, 0.0) / _REPAIRING)
         return MIN_INTERVAL if step * MIN_INTERVAL <= seconds else max(_MIN_STEPS, int(seconds / step))
+
+
+def may_only_compare(plan: Plan, statuses: Sequence[Status]) -> bool:
+    """Return whether a round needs no weights if all scripts have the same ones.
+
+    A machine whose script does not train needs them in each round, since it may be the one that survives.
+    """
+    if plan.needs_full_sync or plan.admitted or plan.state.all_reduce.optimizers_differ or has_newcomer(statuses):
+        return False
+    if any(one.report.new or one.report.is_first or one.report.written for one in plan.participants):
+        return False
+    return all(status.machine in plan.weights and not status.wants_weights for status in statuses)
 
 
 def give_up_early(state: RunState, participants: Sequence[Participant]) -> RunState:

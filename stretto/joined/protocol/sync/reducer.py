@@ -12,6 +12,7 @@ from stretto.errors import Disagreement
 from stretto.hooks.gradient_messages import Gradients, Overlap, Proceed
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Cause, Reason, because
+from stretto.hooks.shared.seeds import derive_seed
 from stretto.hooks.shared.tiles import EXACT, Precision
 from stretto.joined.protocol import events
 from stretto.joined.protocol.attendance import can_catch_up, find_done, is_active
@@ -103,7 +104,8 @@ class GradientReducer:
         state = self._link.review(state, statuses, offers)
         counted = contributions.select_summands(verdict.counted)
         denominator = contributions.find_denominator(counted)
-        scaler = offers[_find_senior(state, offers)].scaler
+        senior = offers[_find_senior(state, offers)]
+        scaler = senior.scaler
         if not self._reduce(state, len(statuses), counted, script, (scaler.scale if scaler else 1.0) / denominator):
             return state
 
@@ -112,7 +114,8 @@ class GradientReducer:
         after = _count(after, verdict)
         loss = sum(offer.loss for offer in counted.values()) / denominator
         needs_round = _needs_round(state, after, statuses) or _may_spoil_weights(counted)
-        _answer(script, Proceed(loss=loss, scaler=scaler, needs_sync=needs_round))
+        seed = derive_seed(senior.seed, senior.global_step, senior.turn)
+        _answer(script, Proceed(loss=loss, scaler=scaler, seed=seed, needs_sync=needs_round))
         return after
 
     def _leave_out(self, verdict: contributions.Verdict) -> None:

@@ -1,0 +1,84 @@
+"""Which modules of a script's process belong to its training."""
+
+import copy
+
+import pytest
+import torch
+from torch import nn
+
+from stretto.hooks.script.frozen import FrozenWeights
+from stretto.hooks.script.modules import Modules
+from stretto.joined.protocol import frozen
+
+
+class Encoder(nn.Sequential):
+    def __init__(self):
+        super().__init__(nn.Linear(4, 4))
+
+
+class Teacher(nn.Sequential):
+    def __init__(self):
+        super().__init__(nn.Linear(4, 4).requires_grad_(False))
+
+
+@pytest.fixture(autouse=True)
+def _nothing_is_compiled(monkeypatch):
+    monkeypatch.setattr("stretto.hooks.script.module_uses.has_compiled", lambda: False)  # (other tests compile)
+    monkeypatch.setattr("stretto.hooks.script.module_uses.before_each_compilation", lambda _: None)
+
+
+def survey(*models, first_step=lambda _: None):
+    modules = Modules()
+    for module in nn.ModuleList(models).modules():
+        if not isinstance(module, nn.ModuleList):
+            modules.add(module)
+    modules.uses.watch_calls()
+    first_step(modules)
+    modules.uses.stop_watching()
+    modules.survey(begins_training=True)
+    return modules
+
+
+def is_followed(model, modules):
+    tensors = [x for one in modules for x in (*one.parameters.values(), *one.buffers.values())]
+    return all(any(x is y for y in tensors) for x in (*model.parameters(), *model.buffers()))
+
+
+def test_a_frozen_model_belongs_only_if_the_script_calls_it():
+    student, teacher, unused = Encoder(), Teacher(), Teacher()
+    modules = survey(student, teacher, unused, first_step=lambda _: teacher(torch.ones(4)))
+    assert [is_followed(model, modules) for model in (student, teacher, unused)] == [True, True, False]
+    assert not nn.modules.module._global_forward_pre_hooks
+
+
+def test_a_moving_average_belongs_although_nobody_calls_it():
+    student = nn.Sequential(Encoder(), nn.Linear(4, 2))
+    built = Encoder().requires_grad_(False)
+    copied = copy.deepcopy(student[1]).requires_grad_(False)
+    modules = survey(student, built, copied, first_step=lambda modules: modules.uses.add(copied))
+    assert is_followed(built, modules) and is_followed(copied, modules)
+
+
+def test_the_buffers_of_a_queue_belong_although_nobody_calls_it():
+    queue = nn.Module()
+    queue.register_buffer("keys", torch.zeros(8))
+    assert is_followed(queue, survey(Encoder(), queue))
+
+
+def test_beside_a_compiled_model_all_models_belong():
+    student, teacher = Encoder(), Teacher()
+    modules = survey(student, teacher, first_step=lambda modules: modules.add(torch.compile(student, backend="eager")))
+    assert is_followed(teacher, modules)
+
+
+def describe(*models):
+    named = [(f"{type(model).__name__}.{name}", p) for model in models for name, p in model.named_parameters()]
+    return frozen.pack([FrozenWeights(named).digest(())])
+
+
+def test_machines_compare_only_the_frozen_models_that_both_have_used():
+    base, teacher, other_teacher = Encoder().requires_grad_(False), Teacher(), Teacher()
+    assert frozen.find_difference(describe(base, teacher), describe(base)) is None
+    assert frozen.find_difference(describe(base), describe(base, teacher)) is None
+    assert "Teacher.0.weight" in frozen.find_difference(describe(base, teacher), describe(base, other_teacher))
+    assert "Teacher.0.weight" in frozen.find_difference(describe(teacher), describe(teacher, other_teacher))
