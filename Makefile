@@ -60,7 +60,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # Parts of check, test and slow, which run side by side.
 .PHONY: _quick_tests _tests _doctests _slow_tests _device_tests
 # Parts of seeds and gpu. Each runs even if another one has failed.
-.PHONY: _new_trainings _new_storms _gpu_versions _gpu_tests _gpu_step _gpu_exchange
+.PHONY: _new_trainings _new_storms _gpu_versions _gpu_join _gpu_tests _gpu_step _gpu_exchange
 
 demo: $(DEMO)
 	@$(BIN)/python examples/demo.py
@@ -112,17 +112,22 @@ lint: $(STAMP)
 
 gpu: $(PAGES)
 	@$(BIN)/python -c 'import sys, torch; sys.exit(not torch.accelerator.is_available() and "this PyTorch sees no GPU")'
-	@bash -o pipefail -c '$(MAKE) --no-print-directory -j 1 -k _gpu_versions _gpu_tests _gpu_step _gpu_exchange 2>&1 \
-		| tee gpu-report.txt'; code=$$?; echo "written: gpu-report.txt"; exit $$code
+	@bash -o pipefail -c '$(MAKE) --no-print-directory -j 1 -k _gpu_versions _gpu_join _gpu_tests _gpu_step _gpu_exchange \
+		2>&1 | tee gpu-report.txt'; code=$$?; echo "written: gpu-report.txt"; exit $$code
 
 _gpu_versions:
 	$(call say,versions and hardware)
 	@git describe --always --dirty || true
 	@$(BIN)/python -m torch.utils.collect_env
 
+_gpu_join:
+	$(call say,stretto join on one GPU)
+	@TEST_DEVICE=gpu $(BIN)/python -m pytest -m '' -s tests/devices/test_one_gpu.py
+
 _gpu_tests:
 	$(call say,pytest on the GPUs of this machine)
-	@TEST_DEVICE=gpu $(BIN)/python -m pytest -m '' tests/devices --ignore tests/devices/test_beside_ddp.py
+	@TEST_DEVICE=gpu $(BIN)/python -m pytest -m '' tests/devices --ignore tests/devices/test_beside_ddp.py \
+		--ignore tests/devices/test_one_gpu.py
 
 _gpu_step:
 	$(call say,a step beside DDP)
