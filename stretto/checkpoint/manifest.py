@@ -19,6 +19,7 @@ from torch import Tensor
 
 from stretto.checkpoint.safetensors_file import StoredTensor, sort_for_file
 from stretto.checkpoint.state_tree import FlatState, dtype_named, encoded_items, refers_to_tensors, tensor_entries
+from stretto.core.decoding import decode_json
 from stretto.core.devices import CPU
 from stretto.core.storages import byte_view
 from stretto.errors import DataError, UsageError
@@ -263,7 +264,7 @@ def read_manifest(text: bytes) -> Manifest:
     if len(text) > MAX_MANIFEST_BYTES:
         raise DataError(f"its manifest is damaged: it has more than {MAX_MANIFEST_BYTES >> 20} MB, the maximum size")
     try:
-        envelope = msgspec.json.decode(text, type=_Envelope)
+        envelope = decode_json(text, _Envelope)
         if envelope.format != FORMAT:
             raise DataError(
                 f"it has format {envelope.format}, but this version of Stretto reads format {FORMAT}; "
@@ -272,7 +273,7 @@ def read_manifest(text: bytes) -> Manifest:
         content = bytes(envelope.manifest)
         if _checksum(content) != envelope.digest:
             raise DataError("its manifest is damaged: its checksum is wrong")
-        return msgspec.json.decode(content, type=Manifest)
+        return decode_json(content, Manifest)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as e:
         raise DataError(f"its manifest is damaged or incomplete: {e}") from e
 

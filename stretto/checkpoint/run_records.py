@@ -18,6 +18,7 @@ import msgspec
 from stretto.checkpoint.filesystem import FileSystem
 from stretto.checkpoint.naming import CheckpointName, is_first_run
 from stretto.checkpoint.retries import StoreFailure, retried
+from stretto.core.decoding import decode_json
 from stretto.errors import DataError
 
 _ORIGIN_FILE: Final = "run.json"
@@ -74,7 +75,7 @@ def read_origin(file_system: FileSystem, run: str) -> Origin | None:
         return None
     try:
         with file_system.open(f"{run}/{_ORIGIN_FILE}") as file:
-            return msgspec.json.decode(file.read(_MAX_BYTES), type=Origin)
+            return decode_json(file.read(_MAX_BYTES), Origin)
     except StoreFailure:
         raise
     except (DataError, msgspec.DecodeError, UnicodeDecodeError):

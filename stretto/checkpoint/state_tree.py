@@ -27,6 +27,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from stretto.core.decoding import decode_json
 from stretto.core.devices import to_cpu
 from stretto.core.storages import byte_view
 from stretto.errors import DataError, UsageError
@@ -334,7 +335,7 @@ _ENCODERS: Final[dict[type, Callable[[Any], Any]]] = {
 
 def _decode_metadata(metadata: bytes) -> _Metadata:
     try:
-        content = msgspec.json.decode(metadata, type=_Metadata)
+        content = decode_json(metadata, _Metadata)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as e:
         raise DataError(f"the metadata of this state is damaged: {e}") from e
     for t in content.tensors:

@@ -15,6 +15,7 @@ from click.core import ParameterSource
 from rich.console import Console
 
 from stretto.cli import INTERRUPTED, _event_logs, _options
+from stretto.core.decoding import decode_json
 from stretto.errors import ScriptFailed, UsageError
 from stretto.launch.local import LaunchOptions, run_agents
 from stretto.workloads.film import check_place
@@ -87,7 +88,7 @@ def train_policy(
         path = Path(folder, "result.json")
         if not path.exists():
             raise ScriptFailed(f"all {agents} agents ended without a result; run again, and report a bug if it repeats")
-        result = msgspec.json.decode(path.read_bytes(), type=PolicyResult)
+        result = decode_json(path.read_bytes(), PolicyResult)
     equal = "equal" if len(set(result.digests)) == 1 else "different"
     steps = result.environment_steps - result.resumed_steps
     console.print(

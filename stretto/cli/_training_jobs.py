@@ -14,6 +14,7 @@ from pathlib import Path
 import msgspec
 
 from stretto.cli import INTERRUPTED
+from stretto.core.decoding import decode_json
 from stretto.errors import ScriptFailed
 from stretto.lab.fleet import EmulatedCluster
 from stretto.lab.inject import wait_for_end
@@ -113,4 +114,4 @@ def _read(pipe: int, on_progress: Callable[[Progress], None]) -> None:
             if line == b"end":
                 return
             with suppress(msgspec.DecodeError):
-                on_progress(msgspec.json.decode(line, type=Progress))
+                on_progress(decode_json(line, Progress))

@@ -11,6 +11,7 @@ from rich.console import Console
 from rich.table import Table
 
 from stretto.cli import _options, _output
+from stretto.core.decoding import decode_json
 from stretto.errors import UnknownName, UsageError
 from stretto.experiments.benchmarks import allreduce as allreduces
 from stretto.experiments.benchmarks import (
@@ -226,7 +227,7 @@ def _replace_section(folder: str, section: Section) -> None:
     path = Path(folder) / f"{CORE.name}.json"
     if not path.exists():
         raise UsageError(f"--folder {folder}: there is no {path.name}; write it first with stretto bench all --folder")
-    before = msgspec.json.decode(path.read_bytes(), type=Measured)
+    before = decode_json(path.read_bytes(), Measured)
     section = msgspec.structs.replace(section, about=f"{section.about} The load average above does not apply.")
     sections = [section if one.title == section.title else one for one in before.sections]
     sections += [] if section in sections else [section]

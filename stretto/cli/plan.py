@@ -23,6 +23,7 @@ from stretto.autotune.forecast.profile_script import Profile
 from stretto.cli import _networks, _options, _output
 from stretto.cli._plan_join import plan_join
 from stretto.core import ParameterInfo, Strategy, registry
+from stretto.core.decoding import decode_json
 from stretto.errors import ScriptFailed, UsageError
 from stretto.launch.local import run_agents
 from stretto.workloads import WORKLOADS
@@ -189,7 +190,7 @@ def profile_program(program: Sequence[str]) -> Profile:
         if not path.exists():
             last = output[-1] if output else "nothing"
             raise ScriptFailed(f"the program ended after too few steps; its last output: {last}; let it train longer")
-        return msgspec.json.decode(path.read_bytes(), type=Profile)
+        return decode_json(path.read_bytes(), Profile)
 
 
 def _program(workload: str, arguments: Sequence[str], agents: int, **workload_options: Any) -> list[str]:

@@ -18,6 +18,7 @@ from rich.text import Text
 from stretto.cli import _output, _runs_on_hosts
 from stretto.cli._machine_table import describe_training, draw_loss, show_machines
 from stretto.cli._safety import SafetyNote
+from stretto.core.decoding import decode_json
 from stretto.core.redaction import redact
 from stretto.errors import DataError, NetworkError
 from stretto.monitoring import AgentSnapshot, Run, RunServer, Snapshot, Tail, serve
@@ -66,7 +67,7 @@ def _fetch(address: str) -> Snapshot:
     url = f"{base.rstrip('/')}/picture" + (f"?{query}" if query else "")
     try:
         with urlopen(Request(url), timeout=10) as answer:
-            return msgspec.json.decode(answer.read(), type=Snapshot)
+            return decode_json(answer.read(), Snapshot)
     except (OSError, HTTPException, ValueError) as e:
         reason = redact(address, str(getattr(e, "reason", e)))
         raise NetworkError(f"cannot read {redact(address)} ({reason}); the run may have ended") from None

@@ -20,6 +20,7 @@ from typing import Any, Self
 
 import msgspec
 
+from stretto.core.decoding import decode_json
 from stretto.core.logging import logger
 from stretto.core.words import own_words
 from stretto.errors import DataError
@@ -127,7 +128,7 @@ def read_events(path: Path) -> Iterator[dict[str, Any]]:
             if not line.endswith(b"\n"):
                 return
             try:
-                yield msgspec.json.decode(line, type=dict[str, Any])
+                yield decode_json(line, dict[str, Any])
             except (msgspec.DecodeError, UnicodeDecodeError) as e:
                 raise DataError(f"{path}, line {number}: not an event ({e}); is this an event log?") from e
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from stretto.core.decoding import decode_json
 from stretto.core.registry import parse
 from stretto.errors import Disagreement, UsageError
 from stretto.federated.history import Round
@@ -77,7 +78,7 @@ class ServerAccount:
 
     def load(self, state: Mapping[str, Any], history: list[Round]) -> None:
         """Continue from a checkpoint. The ledger's file may know of later rounds, and then it counts."""
-        saved = msgspec.json.decode(state.get("privacy", "{}"), type=Record)
+        saved = decode_json(state.get("privacy", "{}"), Record)
         if not saved.releases:
             saved = _reconstruct(state, history)
         if len(saved.releases) > len(self._ledger.record.releases):

@@ -12,6 +12,7 @@ from typing import Any, Final
 import msgspec
 from torch import Tensor
 
+from stretto.core.decoding import decode_json
 from stretto.core.logging import logger
 from stretto.errors import Disagreement, PeerLost, ProtocolError, StrettoError
 from stretto.federated.authentication import Caller, Revoked
@@ -104,7 +105,7 @@ class Conversation:
 
     def _register(self, introduction: dict[str, Any]) -> Layout:
         """Check the client's model, and tell the client what became of its last update. Return the model."""
-        layout = msgspec.json.decode(str(introduction.get("layout")), type=Layout)
+        layout = decode_json(str(introduction.get("layout")), Layout)
         self._connection.limit = SMALL + 4 * layout.numel * layout.dtype.itemsize
         if not self._hub.update(lambda: self._check(layout, None)):
             weights = self._ask_for_weights(layout)

@@ -13,6 +13,7 @@ import msgspec
 
 from stretto.checkpoint.filesystem import FileSystem
 from stretto.checkpoint.retries import retried
+from stretto.core.decoding import decode_json
 from stretto.core.optional_packages import needs_packages
 from stretto.errors import DataError
 
@@ -95,7 +96,7 @@ def _read(place: FileSystem) -> Record:
     with place.open(_FILE) as file:
         text = file.read()
     try:
-        return msgspec.json.decode(text, type=Record)
+        return decode_json(text, Record)
     except msgspec.DecodeError as e:
         raise DataError(
             f"{place}/{_FILE} is damaged ({e}), so nobody knows how much privacy was spent: restore the file"

@@ -10,6 +10,7 @@ import time
 import msgspec
 
 from stretto.checkpoint import CheckpointStorage, create_part, create_run_name, flatten, unflatten
+from stretto.core.decoding import decode_json
 from stretto.core.logging import logger
 from stretto.errors import DataError
 from stretto.federated.history import Round
@@ -50,7 +51,7 @@ class FederationStorage:
                 f"{self._storage.file_system} has checkpoints of another kind of run: choose another checkpoint "
                 "directory"
             )
-        layout = msgspec.json.decode(state["layout"], type=Layout)
+        layout = decode_json(state["layout"], Layout)
         history = _decode_history(state["history"])
         federation.load(state["federation"], layout, history, now)
         logger.info(

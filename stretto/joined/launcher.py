@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from stretto.core.decoding import decode_json
 from stretto.errors import ScriptFailed, UsageError
 from stretto.joined.backup import buckets
 from stretto.joined.launch import SHARED_PATHS_VARIABLE, Launch
@@ -99,7 +100,7 @@ def make_job(launch: Launch, options: LaunchOptions) -> Job:
 
 
 def launch_of(run: Run) -> Launch:
-    return msgspec.json.decode(run.job.arguments[0], type=Launch)
+    return decode_json(run.job.arguments[0], Launch)
 
 
 def is_same_training(one: Launch, other: Launch) -> bool:

@@ -13,6 +13,8 @@ from typing import Final
 
 import msgspec
 
+from stretto.core.decoding import decode_json
+
 UNSAVED: Final = "what it saves at its end may be missing; start the run again, which resumes from a --checkpoint"
 
 
@@ -56,7 +58,7 @@ def save_ending(folder: Path | None, label: int, ending: Ending | None) -> None:
 def load_ending(folder: Path, label: int) -> Ending | None:
     """Return the ending of an agent; None if its script has not left the training."""
     with contextlib.suppress(OSError, msgspec.MsgspecError):
-        return msgspec.json.decode((folder / f"ending-{label}").read_bytes(), type=Ending)
+        return decode_json((folder / f"ending-{label}").read_bytes(), Ending)
     return None
 
 

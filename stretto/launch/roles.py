@@ -14,6 +14,8 @@ from typing import Final
 
 import msgspec
 
+from stretto.core.decoding import decode_json
+
 _ALWAYS_SHOWN: Final = re.compile(
     r"stretto: |\b(?:ERROR|CRITICAL|FATAL)\b|\w(?:Error|Exception)(?:: |$)|\berror: |^(?:Error|Exception)\b"
 )
@@ -49,7 +51,7 @@ class RoleFile:
 
     def load(self) -> Role:
         with suppress(OSError, msgspec.MsgspecError):
-            return msgspec.json.decode(self._path.read_bytes(), type=Role)
+            return decode_json(self._path.read_bytes(), Role)
         return Role()
 
 

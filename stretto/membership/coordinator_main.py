@@ -15,6 +15,7 @@ from typing import Final, Protocol
 
 import msgspec
 
+from stretto.core.decoding import decode_json
 from stretto.core.event_log import EventLog
 from stretto.core.signals import SENT_TO_ALL
 from stretto.core.user_messages import report
@@ -55,7 +56,7 @@ def main(descriptor: int) -> None:
         if not line:
             return
         try:
-            coordinator = _create_coordinator(msgspec.json.decode(line, type=CoordinatorOptions))
+            coordinator = _create_coordinator(decode_json(line, CoordinatorOptions))
         except StrettoError as e:
             _send_result(parent, StartResult(error=str(e)))
             return

@@ -23,6 +23,7 @@ from typing import Final, Self
 
 import msgspec
 
+from stretto.core.decoding import decode_json
 from stretto.errors import StrettoError, UsageError
 
 RUN_FINISHED: Final = b"done\n"
@@ -99,7 +100,7 @@ class CoordinatorHandle:
         line = read_line(self._parent_socket)
         if not line:
             raise StrettoError("the coordinator process ended before it could listen; see its error message above")
-        result = msgspec.json.decode(line, type=StartResult)
+        result = decode_json(line, StartResult)
         if result.error:
             raise UsageError(result.error)
         self.address = result.address

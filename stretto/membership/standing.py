@@ -14,6 +14,8 @@ from typing import Final, Literal
 
 import msgspec
 
+from stretto.core.decoding import decode_json
+
 _GIVEN_UP: Final = "given-up"
 _UNEVEN: Final = "uneven"
 _GATEWAYS: Final = "gateways"
@@ -37,7 +39,7 @@ def save_standing(folder: Path, label: int, standing: Standing | None) -> None:
 def load_standing(folder: Path, label: int) -> Standing | None:
     """Returns the standing of a process; None if it has not found the run yet."""
     with contextlib.suppress(OSError, msgspec.MsgspecError):
-        return msgspec.json.decode((folder / f"standing-{label}").read_bytes(), type=Standing)
+        return decode_json((folder / f"standing-{label}").read_bytes(), Standing)
     return None
 
 
@@ -49,7 +51,7 @@ def save_given_up(folder: Path, labels: Collection[int]) -> None:
 def load_given_up(folder: Path) -> frozenset[int]:
     """Returns the labels of the processes whose votes are not needed."""
     with contextlib.suppress(OSError, msgspec.MsgspecError):
-        return msgspec.json.decode((folder / _GIVEN_UP).read_bytes(), type=frozenset[int])
+        return decode_json((folder / _GIVEN_UP).read_bytes(), frozenset[int])
     return frozenset()
 
 
@@ -61,7 +63,7 @@ def save_gateways(folder: Path, addresses: Sequence[str]) -> None:
 def load_gateways(folder: Path | None) -> tuple[str, ...]:
     """Returns the addresses of :func:`save_gateways`; none if the launcher runs no gateways."""
     with contextlib.suppress(OSError, msgspec.MsgspecError):
-        return msgspec.json.decode((folder / _GATEWAYS).read_bytes(), type=tuple[str, ...]) if folder else ()
+        return decode_json((folder / _GATEWAYS).read_bytes(), tuple[str, ...]) if folder else ()
     return ()
 
 

@@ -14,6 +14,7 @@ from urllib.request import Request, urlopen
 
 import msgspec
 
+from stretto.core.decoding import decode_json
 from stretto.errors import DataError
 from stretto.monitoring.events import decode_head
 
@@ -70,7 +71,7 @@ def read_event(line: bytes) -> dict[str, Any] | None:
     """Return the event in a line of the log, or None if the line is damaged."""
     try:
         decode_head(line)
-        return msgspec.json.decode(line, type=dict[str, Any])
+        return decode_json(line, dict[str, Any])
     except _DAMAGED:
         return None
 

@@ -22,6 +22,7 @@ from zlib import crc32
 import msgspec
 
 from stretto.agent.implicit import frames_of
+from stretto.core.decoding import decode_json
 from stretto.core.logging import logger
 from stretto.errors import UsageError
 
@@ -111,7 +112,7 @@ class Attendance:
         keys = [f"wait of {rank}" for rank in range(self._size)]
         if not self._store.check(keys):
             return []
-        found = [msgspec.json.decode(self._store.get(key), type=tuple[int, _Wait]) for key in keys]
+        found = [decode_json(self._store.get(key), tuple[int, _Wait]) for key in keys]
         counts, waits = [count for count, _ in found], [wait for _, wait in found]
         if earlier and all(now > then for now, then in zip(counts, earlier, strict=True)):
             self._report(waits)

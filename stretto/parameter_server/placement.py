@@ -26,6 +26,7 @@ from msgspec import Struct
 from torch import Tensor
 
 from stretto.core import Link, Payload
+from stretto.core.decoding import decode_msgpack
 from stretto.errors import Disagreement, ProtocolError
 from stretto.parameter_server.optimizers import OptimizerSpec
 from stretto.parameter_server.partitioning import Partition, ServedBucket, assign_replicas
@@ -315,6 +316,6 @@ def _encode(message: Report | Placement) -> Tensor:
 
 def _decode(payload: Payload, kind: type[T]) -> T:
     try:
-        return msgspec.msgpack.decode(payload[0].numpy().data, type=kind)
+        return decode_msgpack(payload[0].numpy().data, kind)
     except (msgspec.MsgspecError, RecursionError, ValueError, IndexError) as e:
         raise ProtocolError(f"a message about partitions cannot be read: {e}; run the same version everywhere") from e

@@ -17,6 +17,7 @@ from msgspec import Struct
 from torch import Tensor
 
 from stretto.core import Payload
+from stretto.core.decoding import decode_json, decode_msgpack
 from stretto.data import Ledger
 from stretto.errors import DataError
 from stretto.parameter_server.leases import Lease, Leases, LeaseState
@@ -205,7 +206,7 @@ class SampleDispatcher:
         self.request_count += 1
         if request.clock > self._passes:
             self._passes = request.clock
-            options = msgspec.json.decode(bytes(body[0].numpy()), type=DataOptions)
+            options = decode_json(bytes(body[0].numpy()), DataOptions)
             if options.continues and self._leases is not None:
                 self._leases.begin_next_pass(options.batch_size, options.epochs)
             else:
@@ -309,7 +310,7 @@ def state_in_next_world(
 
 def _decode_state(encoded_state: bytes) -> DispatchState:
     try:
-        return msgspec.msgpack.decode(encoded_state, type=DispatchState) if encoded_state else DispatchState()
+        return decode_msgpack(encoded_state, DispatchState) if encoded_state else DispatchState()
     except (msgspec.MsgspecError, ValueError) as e:
         raise DataError(f"the record of assigned samples is damaged: {e}; resume from a checkpoint") from e
 

@@ -6,11 +6,11 @@ import math
 from itertools import accumulate, chain
 from typing import Any
 
-import msgspec
 import torch
 from torch import Tensor, nn
 
 from stretto.core import Strategy
+from stretto.core.decoding import decode_json
 from stretto.core.round import RoundResult
 from stretto.data import Ledger, Shard
 from stretto.data.assignment import Ranges, subtract_ranges
@@ -157,7 +157,7 @@ class Recorder:
 
     def on_servers_stopped(self, result: RoundResult, before: Ledger, status: bytes) -> None:
         """All agents have the same values. The samples that the servers report are trained."""
-        after = msgspec.json.decode(status, type=TrainingStatus).ledger
+        after = decode_json(status, TrainingStatus).ledger
         assert after is not None
         parts = tuple(Part(0, epoch, ranges, 1.0) for epoch, ranges in _trained_between(before, after))
         self._advance(result, self._record.commit(self.state_id, parts, (), self.weights, torch.zeros(0)))

@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from stretto.core.decoding import decode_msgpack
 from stretto.errors import DataError, StrettoError
 from stretto.streams.findings import Findings, examine
 from stretto.streams.intake import Intake, Window
@@ -121,7 +122,7 @@ class MessageBuffer:
         Raises:
             DataError: The source cannot be read.
         """
-        window = msgspec.msgpack.decode(data, type=Window)
+        window = decode_msgpack(data, Window)
         if window.error:
             raise DataError(window.error)
         if self._offered is None or self._offered[0] != data:
@@ -201,7 +202,7 @@ class MessageBuffer:
 
     def load(self, state: bytes) -> None:
         """Continue from what :meth:`state` returned."""
-        loaded = msgspec.msgpack.decode(state, type=BufferState)
+        loaded = decode_msgpack(state, BufferState)
         if loaded.window.position != self._position:
             self._stop_reading()
         self._first, self._messages = loaded.first, list(loaded.window.messages)

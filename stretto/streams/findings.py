@@ -11,6 +11,7 @@ import msgspec
 import numpy as np
 from torch import Tensor
 
+from stretto.core.decoding import decode_msgpack
 from stretto.streams.stream import MessageStream
 
 KEY_SIZE: Final = 8
@@ -166,7 +167,7 @@ def examine_together(
         return None
     if len(gathered) < len(parts):
         return [own if i == rank else examine_part(part) for i, part in enumerate(parts)], samples
-    return [msgspec.msgpack.decode(found, type=Findings) for found in gathered], samples
+    return [decode_msgpack(found, Findings) for found in gathered], samples
 
 
 def _hash(key: Any) -> bytes:

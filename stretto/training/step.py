@@ -36,10 +36,10 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
-import msgspec
 from torch import Tensor
 from torch.optim import Optimizer
 
+from stretto.core.decoding import decode_json
 from stretto.core.event_log import EventLog
 from stretto.core.logging import logger
 from stretto.core.round import RoundResult
@@ -506,7 +506,7 @@ class Step:
         self._record_requests(requests)
         before, servers = self._position.data.ledger, self._state.parameter_server
         assert servers is not None
-        trained = msgspec.json.decode(status, type=TrainingStatus)
+        trained = decode_json(status, TrainingStatus)
         self._position.on_servers_stopped(trained, servers.steps_per_batch, servers.open_batches)
         after = self._position.data.ledger
         if after is not None and requests.batch_skipped:

@@ -7,11 +7,11 @@ from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
-import msgspec
 import torch
 
 from stretto import workloads
 from stretto.agent.join import join
+from stretto.core.decoding import decode_json
 from stretto.core.logging import logger
 from stretto.errors import DataError, Diverged
 from stretto.workloads import prepared_data
@@ -56,7 +56,7 @@ def run_job(job: Job, agent: Agent, strategy: str) -> None:
 
 if __name__ == "__main__":
     try:
-        run(msgspec.json.decode(sys.argv[1], type=Job))
+        run(decode_json(sys.argv[1], Job))
     except (DataError, Diverged) as e:  # of the files or rates that were asked for, not of this script
         logger.error(e)
         sys.exit(e.exit_code)

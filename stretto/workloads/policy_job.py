@@ -20,6 +20,7 @@ from msgspec import Struct
 from stretto import rl
 from stretto.agent.agent import Agent
 from stretto.agent.join import join
+from stretto.core.decoding import decode_json
 from stretto.core.logging import logger
 from stretto.monitoring.snapshot import format_duration
 from stretto.workloads.film import write_film
@@ -154,7 +155,7 @@ class Reporter:
 
 
 def main() -> None:
-    job = msgspec.json.decode(sys.argv[1], type=PolicyJob)
+    job = decode_json(sys.argv[1], PolicyJob)
     torch.set_num_threads(job.threads)
     with join(link=job.link) as agent, reporting() if agent.label == 0 else nullcontext():
         result = train(job, agent)

@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 import torch
 
+from stretto.core.decoding import decode_msgpack
 from stretto.core.linux import usable_cores
 
 
@@ -311,4 +312,4 @@ def read_outcomes(folder: Path, agents: int) -> Iterator[Outcome]:
     for rank in range(agents):
         path = folder / f"outcome-{rank}"
         if path.exists():
-            yield msgspec.msgpack.decode(path.read_bytes(), type=Outcome)
+            yield decode_msgpack(path.read_bytes(), Outcome)

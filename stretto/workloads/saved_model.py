@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from stretto.checkpoint import Checkpoint, CheckpointStorage, tensor_entries, unflatten
 from stretto.checkpoint.tensor_file import read_tensors, write_tensors
+from stretto.core.decoding import decode_json
 from stretto.core.logging import logger
 from stretto.core.redaction import redact
 from stretto.errors import DataError
@@ -166,6 +167,6 @@ def saved_states(checkpoint: Checkpoint) -> list[dict[str, Any]]:
 
 def _parse(text: str, name: str) -> Description:
     try:
-        return msgspec.json.decode(text, type=Description)
+        return decode_json(text, Description)
     except msgspec.DecodeError as e:
         raise DataError(f"{name} was written by another version of Stretto: {e}") from e

@@ -14,7 +14,6 @@ import time
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -23,6 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from stretto.agent.own_device import choose_device
 from stretto.core import Network
+from stretto.core.decoding import decode_json
 from stretto.core.event_log import EventLog
 from stretto.data import Shard
 from stretto.integrations.torch_backend import coded
@@ -109,7 +109,7 @@ def _interface(coordinator: str) -> str:
 
 def main() -> None:
     """Runs one process of the job."""
-    job = msgspec.json.decode(sys.argv[1], type=Job)
+    job = decode_json(sys.argv[1], Job)
     torch.set_num_threads(job.threads)
     run_job(job, Ddp(job.strategy, Path(job.folder)), "allreduce")
     dist.destroy_process_group()

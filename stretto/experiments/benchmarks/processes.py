@@ -37,6 +37,7 @@ from stretto.agent.connect import connect
 from stretto.communicator import Communicator
 from stretto.communicator.fork import fork
 from stretto.communicator.session import world_of
+from stretto.core.decoding import decode_json
 from stretto.core.linux import end_with_parent, has_exited
 from stretto.errors import ScriptFailed
 from stretto.lab import Laboratory
@@ -364,7 +365,7 @@ def _nbytes(size: int) -> int:
 
 def main() -> None:
     """Runs in each process that ``mpirun`` starts."""
-    config = msgspec.json.decode(os.environ.pop(_CONFIG_VARIABLE), type=GroupConfig)
+    config = decode_json(os.environ.pop(_CONFIG_VARIABLE), GroupConfig)
     module, _, name = config.work.partition(":")
     work: Work = getattr(importlib.import_module(module), name)
     rank = int(os.environ["OMPI_COMM_WORLD_RANK"])

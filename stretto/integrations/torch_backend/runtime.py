@@ -34,6 +34,7 @@ from torch.futures import Future
 
 from stretto.collectives import measure
 from stretto.core import Member, World
+from stretto.core.decoding import decode_json
 from stretto.errors import UsageError
 from stretto.integrations.torch_backend.rendezvous import Store, run_secret
 from stretto.integrations.torch_backend.schedule import LinkCoroutine, Operation, Schedule
@@ -244,9 +245,7 @@ class GroupRuntime:
         store.set(f"member {rank}", msgspec.json.encode([addresses.machine_id(), os.getpid(), own_addresses]))
         members = []
         for peer in range(size):
-            host, pid, peer_addresses = msgspec.json.decode(
-                store.get(f"member {peer}"), type=tuple[str, int, tuple[str, ...]]
-            )
+            host, pid, peer_addresses = decode_json(store.get(f"member {peer}"), tuple[str, int, tuple[str, ...]])
             members.append(Member(peer, host, pid, peer_addresses))
         return World(1, tuple(members))
 

@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 from torch.futures import Future
 
+from stretto.core.decoding import decode_json
 from stretto.errors import PeerLost
 from stretto.integrations.torch_backend.runtime import GroupRuntime, future_completer
 from stretto.integrations.torch_backend.schedule import describe_timeout
@@ -57,7 +58,7 @@ class SharedMemorySum:
             memory = SharedMemory.create(SharedMemoryAllReduce.nbytes(world.size))
             store.set("board", msgspec.json.encode([os.getpid(), memory.fd, memory.nbytes]))
         else:
-            memory = SharedMemory.open(*msgspec.json.decode(store.get("board"), type=tuple[int, int, int]))
+            memory = SharedMemory.open(*decode_json(store.get("board"), tuple[int, int, int]))
         self._allreduce, self._buffers = (
             SharedMemoryAllReduce(memory, rank, world.size, self._member_died),
             SharedMemory.create(2 * _PIECES_IN_PROGRESS * PIECE),

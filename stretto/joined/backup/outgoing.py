@@ -13,6 +13,7 @@ from typing import IO, Final, TypeAlias
 
 import msgspec
 
+from stretto.core.decoding import decode_json
 from stretto.joined.backup.store import Backup
 from stretto.joined.files.output_files import Look, Stamp
 from stretto.launch.hosts.run_folder import RunFolder
@@ -55,7 +56,7 @@ class Outgoing:
     def find(self, number: int) -> tuple[Backup, dict[str, Look]] | None:
         """Return the backup with this number and its files, if its copy is worth continuing."""
         with suppress(OSError, msgspec.MsgspecError):
-            backup, stamps = msgspec.json.decode(self._record.read_bytes(), type=_Record)
+            backup, stamps = decode_json(self._record.read_bytes(), _Record)
             stopped = self._progress.stat().st_mtime
             is_recent = time.time() - stopped < max(_IDLE_SECONDS, stopped - backup.wall)
             looks = {digest: Look(b"", self._folder / digest, 0, *stamp) for digest, stamp in stamps.items()}

@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from stretto.checkpoint.filesystem import LocalFolder, open_file_system
 from stretto.checkpoint.retries import StoreFailure
+from stretto.core.decoding import decode_json
 from stretto.errors import DataError
 from stretto.hooks.settings import Options
 from stretto.joined.backup.upkeep import remove_unneeded
@@ -146,7 +147,7 @@ class BackupStore:
         try:
             with self._system.open(name) as file:
                 text = file.read()
-            return msgspec.json.decode(text, type=Backup)
+            return decode_json(text, Backup)
         except StoreFailure:
             raise
         except (DataError, msgspec.MsgspecError):

@@ -23,6 +23,7 @@ from typing import IO, Final, Literal, TypeAlias
 import msgspec
 from msgspec import Struct
 
+from stretto.core.decoding import decode_json
 from stretto.hooks.files.undo_log import ARCHIVE
 from stretto.joined.files.copy_progress import CopyProgress
 from stretto.joined.files.output_files import (
@@ -101,7 +102,7 @@ def send(
         for look in looks:
             _write_line(writer, msgspec.json.encode(describe_entry(folder, look)))
         _write_line(writer, b"")
-        for index in msgspec.json.decode(_read_line(reader), type=list[int]):
+        for index in decode_json(_read_line(reader), list[int]):
             with looks[index].open() as source:
                 send_bytes(source, looks[index].size, writer)
 
@@ -163,7 +164,7 @@ def receive(
     if is_shared:
         return Copy(frozenset(list_files(folder)), {}, f"{folder} is the same folder here")
     make_room()
-    entries = [msgspec.json.decode(line, type=FolderEntry) for line in iter(lambda: _read_line(reader), b"")]
+    entries = [decode_json(line, FolderEntry) for line in iter(lambda: _read_line(reader), b"")]
 
     def download(paths: Mapping[int, Path]) -> None:
         _write_line(writer, msgspec.json.encode(list(paths)))

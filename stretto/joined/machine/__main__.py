@@ -9,9 +9,9 @@ import threading
 import time
 from typing import Final
 
-import msgspec
 import torch
 
+from stretto.core.decoding import decode_json
 from stretto.core.linux import usable_cores
 from stretto.core.logging import logger
 from stretto.core.user_messages import CommonWarning, report
@@ -118,7 +118,7 @@ def main(launch: Launch) -> int:
 
 if __name__ == "__main__":
     try:
-        sys.exit(main(msgspec.json.decode(sys.argv[1], type=Launch)))
+        sys.exit(main(decode_json(sys.argv[1], Launch)))
     except StrettoError as error:
         logger.error(str(error))
         sys.exit(error.exit_code)

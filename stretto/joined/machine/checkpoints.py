@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 
+from stretto.core.decoding import decode_json
 from stretto.core.logging import logger
 from stretto.hooks.leader_messages import OwnHistory, TrainingHistory
 from stretto.hooks.shared.checkpoints import is_checkpoint_name, is_whole, list_checkpoints
@@ -53,7 +54,7 @@ class Checkpoints:
         self._service.close()
 
     def _send(self, stream: Stream) -> None:
-        request = msgspec.json.decode(stream.readline(), type=_Request)
+        request = decode_json(stream.readline(), _Request)
         if request.files:
             self._send_files(stream, request.index, request.files)
         else:

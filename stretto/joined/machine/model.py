@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from torch import Tensor, nn
 
 from stretto.checkpoint.state_tree import dtype_named, flatten
+from stretto.core.decoding import decode_msgpack
 from stretto.core.storages import byte_view, own_storage
 from stretto.errors import NetworkError, TurnedAway
 from stretto.joined.machine.disk_tensors import DiskTensors
@@ -210,7 +211,7 @@ class Model:
         deadline = self._host.now() + _RECORD_SECONDS
         while self._host.now() < deadline:
             if data := self._collectives.fetch_record():
-                config = msgspec.msgpack.decode(zlib.decompress(data), type=RunConfig)
+                config = decode_msgpack(zlib.decompress(data), RunConfig)
                 if len(config.stages) > self._stages:  # (another newcomer may answer with an old record)
                     self.publish(config)
                     return

@@ -20,6 +20,7 @@ import msgspec
 import torch
 from msgspec import Struct
 
+from stretto.core.decoding import decode_json
 from stretto.hooks import gpu_benchmark
 from stretto.joined.launch import Launch
 from stretto.joined.protocol.run_state import RunConfig
@@ -59,7 +60,7 @@ class Speeds:
     def find(self) -> Speed:
         last = _LastRun()
         with suppress(OSError, msgspec.DecodeError):
-            last = msgspec.json.decode(self._file.read_bytes(), type=_LastRun)
+            last = decode_json(self._file.read_bytes(), _LastRun)
         gpus = 0 if self._given else self._gpus
         return Speed(
             given=self._given,

@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from stretto.core.decoding import decode_json
 from stretto.hooks.messages import FrozenTensor
 
 _MAX_TENSORS: Final = 4096
@@ -28,7 +29,7 @@ _ABSOLUTE_ERROR: Final = 2.0**-24
 
 def pack(digests: Iterable[str]) -> bytes:
     """Combine what the ranks of a machine have sent about their frozen weights."""
-    sent = (x for digest in digests for x in msgspec.json.decode(digest, type=list[FrozenTensor]))
+    sent = (x for digest in digests for x in decode_json(digest, list[FrozenTensor]))
     found = {(x.checksum, x.size): x for x in sent}
     tensors = list(found.values())
     if len(tensors) > _MAX_TENSORS:
@@ -44,7 +45,7 @@ def find_difference(own: bytes, other: bytes) -> str | None:
     """
     if own == other:
         return None
-    first, second = (msgspec.json.decode(zlib.decompress(x), type=list[FrozenTensor]) for x in (own, other))
+    first, second = (decode_json(zlib.decompress(x), list[FrozenTensor]) for x in (own, other))
     of_first = _find_unmatched(first, second)
     of_second = _find_unmatched(second, first)
     if of_first and (of_second or _has_model_of(second, of_first)):

@@ -7,6 +7,7 @@ from typing import TypeVar
 
 import msgspec
 
+from stretto.core.decoding import decode_msgpack
 from stretto.joined.protocol.ports import Group
 
 T = TypeVar("T")
@@ -25,4 +26,4 @@ def gather(group: Group, own: T, kind: type[T]) -> dict[int, T]:
     found = group.gather(zlib.compress(msgspec.msgpack.encode(own)))
     if found is None:
         raise CutOff
-    return {label: msgspec.msgpack.decode(zlib.decompress(data), type=kind) for label, data in found.items()}
+    return {label: decode_msgpack(zlib.decompress(data), kind) for label, data in found.items()}

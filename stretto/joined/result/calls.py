@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
+from stretto.core.decoding import decode_json
 from stretto.joined.backup.store import Backup, BackupStore, ReadFile
 from stretto.joined.backup.transfer import confirm, request_file, serve_files
 from stretto.joined.files import output_folder
@@ -53,7 +54,7 @@ class Hosts:
         with self._call(index, request, _ANSWER_SECONDS) as (reader, _):
             answer = output_folder.read_greeting(reader)
             with _DECODING:
-                return msgspec.json.decode(answer, type=kind)
+                return decode_json(answer, kind)
 
     def gather_offers(self) -> tuple[dict[int, Offer], dict[int, str]]:
         """Return what the hosts have of the run, and why the other hosts have not answered.
@@ -84,7 +85,7 @@ class Hosts:
         progress = CopyProgress(f"fetching the weights from {self.run.hosts[index].name}", say)
         staged = target.with_name(f".{target.name}.incoming")
         with progress, self._call(index, SendFile(weights.path)) as (reader, _):
-            progress.expect(size := msgspec.json.decode(output_folder.read_greeting(reader), type=int))
+            progress.expect(size := decode_json(output_folder.read_greeting(reader), int))
             try:
                 output_folder.receive_bytes(reader, staged, size, progress)
                 staged.replace(target)
@@ -95,7 +96,7 @@ class Hosts:
     def open_backup(self, request: SendBackup) -> Iterator[tuple[Backup | None, ReadFile, Callable[[], None]]]:
         """Yield the host's backup, a function that reads its files, and one that confirms their arrival."""
         with self._call(request.index, request) as (reader, writer):
-            backup = msgspec.json.decode(output_folder.read_greeting(reader), type=Backup | None)
+            backup = decode_json(output_folder.read_greeting(reader), Backup | None)
             yield backup, partial(request_file, reader, writer), partial(confirm, writer)
 
     def send_backup(self, index: int, backup: Backup, store: BackupStore) -> None:

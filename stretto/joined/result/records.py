@@ -11,6 +11,7 @@ from typing import TypeVar
 import msgspec
 from msgspec import Struct
 
+from stretto.core.decoding import decode_json
 from stretto.joined.files.output_files import Listing
 from stretto.launch.hosts.run_folder import RunFolder, replace_file
 from stretto.launch.state_folder import state_folder
@@ -100,5 +101,5 @@ def _owner_file(folder: Path) -> Path:
 
 def _load(path: Path, kind: type[_Record]) -> _Record | None:
     with suppress(OSError, msgspec.MsgspecError):
-        return msgspec.json.decode(path.read_bytes(), type=kind)
+        return decode_json(path.read_bytes(), kind)
     return None

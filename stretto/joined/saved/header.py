@@ -10,6 +10,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 from msgspec import Struct
 
+from stretto.core.decoding import decode_json
 from stretto.hooks.data_messages import Reading
 from stretto.hooks.leader_messages import CallbackFile, Decision, OwnHistory, RecordPiece, TrainingHistory
 from stretto.hooks.messages import Buffer, StateTensor
@@ -109,7 +110,7 @@ def encode_header(header: Header) -> bytes:
 
 
 def decode_header(data: bytes) -> Header:
-    header: Header = _from_saved(msgspec.json.decode(data, type=saved.SavedHeader))
+    header: Header = _from_saved(decode_json(data, saved.SavedHeader))
     return header
 
 

@@ -23,6 +23,7 @@ import msgspec
 from cryptography.fernet import Fernet, InvalidToken
 from msgspec.structs import replace
 
+from stretto.core.decoding import decode_json
 from stretto.errors import NetworkError, Refused, UsageError
 from stretto.launch.hosts.admission import Admission, Application, admit
 from stretto.launch.hosts.run import HostStatus, Message, Run
@@ -103,7 +104,7 @@ def _read_line(sock: socket.socket) -> bytes:
 
 def _decode(line: bytes, secret: str, kind: type[_Kind]) -> _Kind | None:
     with contextlib.suppress(InvalidToken, msgspec.MsgspecError), _DECODING:
-        return msgspec.json.decode(_cipher(secret).decrypt(line), type=kind)
+        return decode_json(_cipher(secret).decrypt(line), kind)
     return None
 
 

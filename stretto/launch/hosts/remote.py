@@ -23,6 +23,7 @@ from typing import IO, Final
 import msgspec
 from msgspec.structs import replace
 
+from stretto.core.decoding import decode_json
 from stretto.errors import StrettoError, UsageError
 from stretto.launch.environment import parse_ports
 from stretto.launch.hosts import peers, script_files
@@ -65,7 +66,7 @@ def main() -> None:
     while select.select([sys.stdin], [], [], _IDLE_SECONDS)[0] and (line := sys.stdin.buffer.readline()):
         answer: Answer
         try:
-            answer = _answer(msgspec.json.decode(line, type=Request), follower, tunnels)
+            answer = _answer(decode_json(line, Request), follower, tunnels)
         except msgspec.MsgspecError:
             answer = Problem("it has another version of Stretto; install the same one on all machines")
         except (StrettoError, OSError) as e:

@@ -41,6 +41,7 @@ from typing import IO, Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
+from stretto.core.decoding import decode_json
 from stretto.launch.hosts.run import Run
 from stretto.launch.state_folder import state_folder
 from stretto.transport.addresses import machine_id
@@ -314,7 +315,7 @@ def merge_copies(copies: list[Run | None]) -> list[Run]:
 def parse_run(text: bytes) -> Run | None:
     """Return the run in a ``run.json``; None if that is damaged, or from another version."""
     with contextlib.suppress(msgspec.MsgspecError):
-        return msgspec.json.decode(text, type=Run)
+        return decode_json(text, Run)
     return None
 
 

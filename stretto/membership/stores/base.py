@@ -13,6 +13,7 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
+from stretto.core.decoding import decode_msgpack
 from stretto.core.optional_packages import needs_packages
 from stretto.core.redaction import redact
 from stretto.errors import ProtocolError, Refused, UnknownName, UsageError
@@ -146,7 +147,7 @@ class Signer:
                 f"the {_NAMES[kind]} stored at {self._path} has {len(body)} bytes; the maximum is {MAX_MESSAGE_BYTES}"
             )
         try:
-            return msgspec.msgpack.decode(body, type=kind)
+            return decode_msgpack(body, kind)
         except msgspec.MsgspecError as e:
             raise ProtocolError(f"the value stored at {self._path} is not a valid {_NAMES[kind]}: {e}") from e
 

@@ -28,6 +28,7 @@ from urllib.parse import parse_qs, urlsplit
 
 import msgspec
 
+from stretto.core.decoding import decode_json
 from stretto.errors import UsageError
 from stretto.monitoring.doctor.findings import LinkMeasurement, PeerReport
 from stretto.monitoring.doctor.machine import MachineInfo
@@ -162,7 +163,7 @@ class NetworkCheck:
         connection = http.client.HTTPConnection(join(other, self._port), timeout=_TIMEOUT)
         try:
             nonce = secrets.token_hex(8)
-            about, proof = msgspec.json.decode(_get(connection, f"/about?nonce={nonce}"), type=tuple[MachineInfo, str])
+            about, proof = decode_json(_get(connection, f"/about?nonce={nonce}"), tuple[MachineInfo, str])
             same_secret = hmac.compare_digest(proof, self.proof(nonce)) if proof and self._secret else None
             offset, trip = min((self._clock_offset(connection) for _ in range(_CLOCK_READINGS)), key=lambda one: one[1])
             return PeerReport(
@@ -185,9 +186,7 @@ class NetworkCheck:
         while reports.facts is not None and time.monotonic() < deadline + _TIMEOUT:
             connection = http.client.HTTPConnection(join(reports.address, self._port), timeout=_TIMEOUT)
             try:
-                found = msgspec.json.decode(
-                    _get(connection, "/ways"), type=tuple[dict[str, LinkMeasurement], frozenset[str]] | None
-                )
+                found = decode_json(_get(connection, "/ways"), tuple[dict[str, LinkMeasurement], frozenset[str]] | None)
             except (OSError, http.client.HTTPException, msgspec.DecodeError):
                 return reports  # it has finished already
             finally:

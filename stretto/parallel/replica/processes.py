@@ -36,6 +36,7 @@ import torch.distributed as dist
 
 from stretto.agent.agent import Agent
 from stretto.core import World
+from stretto.core.decoding import decode_json
 from stretto.core.linux import end_with_parent
 from stretto.errors import UsageError
 from stretto.launch.environment import ProcessIdentity
@@ -119,7 +120,7 @@ def read_addresses(identity: ProcessIdentity, layout: ParallelLayout) -> Sequenc
     """Return the addresses that this agent had before it was restarted; nothing if they are not known."""
     if identity.state is not None:
         with suppress(OSError, msgspec.DecodeError):
-            addresses = msgspec.json.decode(_address_file(identity.state, identity).read_bytes(), type=list[str])
+            addresses = decode_json(_address_file(identity.state, identity).read_bytes(), list[str])
             return addresses if len(addresses) == layout.size - 1 else []
     return []
 
@@ -134,7 +135,7 @@ def read_member(environ: Mapping[str, str]) -> ReplicaMember | None:
     """
     if VARIABLE not in environ:
         return None
-    member = msgspec.json.decode(environ[VARIABLE], type=ReplicaMember)
+    member = decode_json(environ[VARIABLE], ReplicaMember)
     end_with_parent()
     if os.getppid() != member.parent:
         os.kill(os.getpid(), signal.SIGKILL)
@@ -257,7 +258,7 @@ def read_spread_process(identity: ProcessIdentity) -> SpreadProcess | None:
     """Return the place that this process had before it was restarted, if that is known."""
     if identity.state is not None:
         with suppress(OSError, msgspec.DecodeError):
-            return msgspec.json.decode(_address_file(identity.state, identity).read_bytes(), type=SpreadProcess)
+            return decode_json(_address_file(identity.state, identity).read_bytes(), SpreadProcess)
     return None
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final
 
-import msgspec
 import torch
 from torch import Tensor
 
@@ -20,6 +19,7 @@ from stretto.communicator.session.interfaces import ResultReceiver, SessionConte
 from stretto.communicator.session.rounds import Cancel, partition_number, placement_number
 from stretto.communicator.session.servers import CreateTraffic
 from stretto.core import Link, Member, Payload, World
+from stretto.core.decoding import decode_msgpack
 from stretto.core.round import BucketLayout, RoundResult
 from stretto.errors import PeerLost, RunLost, StrettoError
 from stretto.membership.next_view import describe_members
@@ -89,7 +89,7 @@ class ServerTraffic:
             start_round: the last round before all agents called this; 0 if the servers held the parameters already.
         """
         self._start_round = start_round
-        model = self._model = ServerModel(msgspec.msgpack.decode(spec, type=ModelSpec), self._meter, self._factories)
+        model = self._model = ServerModel(decode_msgpack(spec, ModelSpec), self._meter, self._factories)
         self._buffers = AgentBuffers(values)
         codec = PushCodec(
             model.codec, [model.tensor_info(partition, layouts, self._uid) for partition in model.partitions]

@@ -33,6 +33,7 @@ import msgspec
 from torch import Tensor
 from torch.optim import Optimizer
 
+from stretto.core.decoding import decode_json
 from stretto.core.logging import logger
 from stretto.core.round import RoundResult
 from stretto.errors import UsageError
@@ -224,7 +225,7 @@ class ParameterServerSynchronizer(ServedSynchronizer):
         self._epochs += 1
         self._finished, self._repeatable = False, None
         continues, self.has_open_pass = self.has_open_pass, False
-        data = msgspec.structs.replace(msgspec.json.decode(options, type=DataOptions), continues=continues)
+        data = msgspec.structs.replace(decode_json(options, DataOptions), continues=continues)
         self._joining |= not await self._servers.start_epoch(msgspec.json.encode(data), self._epochs)
 
     async def next_assignment(self, prefetch: bool = False) -> Lease | None:
@@ -524,7 +525,7 @@ class ParameterServerSynchronizer(ServedSynchronizer):
         if self._progress.saves_checkpoints and keep:
             await self._servers.keep_state(self._progress.rank, self._progress.size)
         self.in_sync, self.weights_differ = True, False
-        self.has_open_pass = msgspec.json.decode(status, type=TrainingStatus).has_open_pass
+        self.has_open_pass = decode_json(status, TrainingStatus).has_open_pass
         self._progress.on_servers_stopped(result, status, requests)
 
     async def _prepare_to_leave(self) -> None:
