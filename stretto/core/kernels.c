@@ -409,3 +409,64 @@ VECTORIZED int hash_words(const uint32_t *words, int64_t n, int64_t before) {
     total = (total ^ total >> 32 ^ (uint32_t)before) * 0x9e3779b97f4a7c15u;
     return (int)(total >> 33);
 }
+
+/* A part of a gradient: `count` tiles, which take `nbytes` in a bucket. Without values, it is zeros and is not read. */
+typedef struct {
+    float *values;
+    int64_t count, rows, columns, nbytes;
+} Piece;
+
+INLINE int64_t count_elements(const Piece *piece) { return piece->count * piece->rows * piece->columns; }
+INLINE int is_rounded(const Piece *piece, int64_t bits) { return bits < 32 && piece->columns > 1; }
+
+INLINE void multiply(float *restrict out, const float *restrict x, int64_t n, float factor) {
+    for (int64_t i = 0; i < n; i++) out[i] = x[i] * factor;
+}
+
+INLINE double sum_squares(const float *x, int64_t n) {
+    double total = 0;
+    int64_t i = 0;
+    for (; i + 1024 <= n; i += 1024) {
+        float lanes[32] = {0};
+        for (int row = 0; row < 1024; row += 32)
+            for (int lane = 0; lane < 32; lane++) lanes[lane] += x[i + row + lane] * x[i + row + lane];
+        for (int lane = 0; lane < 32; lane++) total += lanes[lane];
+    }
+    for (; i < n; i++) total += x[i] * x[i];
+    return total;
+}
+
+/* Encodes a bucket, times factor. If `hash` is given, it gets what measure_pieces() returns. Returns 0 without memory. */
+VECTORIZED int write_pieces(const Piece *piece, int64_t n, uint8_t *raw, int64_t bits, float factor, int *hash) {
+    for (const Piece *end = piece + n; piece < end; raw += piece->nbytes, piece++) {
+        if (!piece->values) {
+            memset(raw, 0, piece->nbytes);
+            continue;
+        }
+        if (hash) *hash = hash_words((const uint32_t *)piece->values, count_elements(piece), *hash);
+        if (!is_rounded(piece, bits)) multiply((float *)raw, piece->values, count_elements(piece), factor);
+        else if (!round_tiles(piece->values, raw, piece->count, piece->rows, piece->columns, bits, factor)) return 0;
+    }
+    return 1;
+}
+
+/* Decodes a bucket, times factor. Returns 0 without memory. */
+VECTORIZED int read_pieces(const Piece *piece, int64_t n, uint8_t *raw, int64_t bits, float factor) {
+    for (const Piece *end = piece + n; piece < end; raw += piece->nbytes, piece++) {
+        if (!piece->values) continue;
+        if (!is_rounded(piece, bits)) multiply(piece->values, (const float *)raw, count_elements(piece), factor);
+        else if (!restore_tiles(piece->values, raw, piece->count, piece->rows, piece->columns, bits, factor)) return 0;
+    }
+    return 1;
+}
+
+/* Returns a checksum of a bucket's values, and adds their squares to `squares`. */
+VECTORIZED int measure_pieces(const Piece *piece, int64_t n, double *squares) {
+    int hash = 0;
+    for (const Piece *end = piece + n; piece < end; piece++) {
+        if (!piece->values) continue;
+        hash = hash_words((const uint32_t *)piece->values, count_elements(piece), hash);
+        *squares += sum_squares(piece->values, count_elements(piece));
+    }
+    return hash;
+}

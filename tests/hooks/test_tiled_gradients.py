@@ -6,6 +6,8 @@ from support.tiled_gradients import Payload
 from torch import nn
 
 from stretto.collectives.tile_sum import add_payloads
+from stretto.core import native
+from stretto.hooks.gradient_messages import WriteGradients
 
 ALL_BITS = pytest.mark.parametrize(("bits", "error"), [(32, 1e-6), (8, 0.02), (4, 0.25)])
 
@@ -49,3 +51,38 @@ def test_unused_parameters_keep_no_gradient_and_sparse_ones_stay_sparse(bits, er
     assert own[0].grad is None and own[1].grad.allclose(torch.tensor(2.0), error)
     assert own[2].grad.indices().tolist() == [[3, 40]]
     assert own[2].grad.values().allclose(torch.tensor([[1.0], [2.0]]), error)
+
+
+def make_plain_parameters():
+    parameters = make_parameters(0, torch.float32)[:-2]
+    parameters[4].grad = None
+    return parameters
+
+
+@pytest.mark.skipif(native.library() is None, reason="the kernels are not compiled")
+@pytest.mark.parametrize("bits", [32, 8, 4])
+def test_compiled_code_gives_the_gradients_and_the_norm_of_pytorch(bits, monkeypatch):
+    slow, fast = (Payload(make_plain_parameters(), bits, compiled=compiled) for compiled in (False, True))
+    norm = slow.tiled.measure_norm()
+    slow.write(0.25)
+    slow.read(2.0)
+    monkeypatch.delattr("stretto.hooks.shared.rounding.TileCodec.encode")
+    monkeypatch.delattr("stretto.hooks.shared.rounding.TileCodec.decode")
+    assert fast.tiled.measure_norm() == pytest.approx(norm, rel=1e-4)
+    fast.write(0.25)
+    fast.read(2.0)
+    for p, q in zip(slow.tiled.parameters, fast.tiled.parameters, strict=True):
+        assert p.grad is q.grad is None or p.grad.equal(q.grad)
+
+
+@pytest.mark.parametrize("compiled", [False, True])
+@pytest.mark.parametrize("changed", [None, 0, 3, 6])
+def test_the_checksums_of_an_early_send_show_a_later_change_of_one_element(changed, compiled):
+    parameters = make_plain_parameters()
+    early = Payload(parameters, 4, compiled=compiled)
+    orders = [WriteGradients(0, early.precision, bucket) for bucket in range(early.buckets)]
+    sent = [x for order in orders for x in early.tiled.write_with_checksums(early.memory, order, 1.0, has_samples=True)]
+    if changed is not None:
+        parameters[changed].grad.data.view(-1)[-1].neg_()
+    final = Payload(parameters, 4, compiled=compiled).tiled.checksum_buckets(range(early.buckets))
+    assert (final == sent) == (changed is None)

@@ -9,8 +9,8 @@ from stretto.hooks.shared.tiles import Precision, TileBucket
 
 
 class Payload:
-    def __init__(self, parameters, bits):
-        self.tiled = TiledGradients([torch.optim.SGD(parameters)], native.library())
+    def __init__(self, parameters, bits, *, compiled=True):
+        self.tiled = TiledGradients([torch.optim.SGD(parameters)], native.library() if compiled else None)
         self.precision = Precision(bits, self.tiled.is_double)
         self.whole = TileBucket(sum(self.tiled.tiles, ()), self.precision)
         self.buckets = len(self.tiled.tiles)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from array import array
 from collections import deque
 from dataclasses import replace
 from functools import lru_cache
@@ -24,13 +25,32 @@ class TensorTiles(NamedTuple):
         return flat if x.numel() == self.tiles.numel else flat[self.start : self.start + self.tiles.numel]
 
 
+class BucketPieces:
+    """Where the tiles of one bucket come from.
+
+    Attributes:
+        by_shape: the pieces of each item of the bucket's tiles.
+        flat: the same pieces in one list.
+    """
+
+    def __init__(self, by_shape: list[list[TensorTiles]]) -> None:
+        self.by_shape = by_shape
+        self.flat = [piece for alike in by_shape for piece in alike]
+        self._columns: dict[Precision, list[array[int]]] = {}
+
+    def describe(self, precision: Precision) -> list[array[int]]:
+        """Return the counts, the rows, the columns and the encoded bytes of the pieces' tiles."""
+        if precision not in self._columns:
+            all_tiles = [piece.tiles for piece in self.flat]
+            rows = [(tiles.count, tiles.rows, tiles.columns, precision.count_bytes(tiles)) for tiles in all_tiles]
+            self._columns[precision] = [array("q", column) for column in zip(*rows, strict=True)]
+        return self._columns[precision]
+
+
 class _Layout:
     """The buckets follow the order of the tensors, so that a backward pass finishes them from the last to the first.
 
     All vectors come first, because optimizers often keep those of all layers in a group of their own.
-
-    Attributes:
-        pieces: for each bucket and each item of its ``tiles``, where these come from.
     """
 
     def __init__(self, shapes: tuple[tuple[int, ...], ...]) -> None:
@@ -41,8 +61,9 @@ class _Layout:
                 left.append(TensorTiles(number, start, tiles))
                 start += tiles.numel
         parts = divide_into_buckets([piece.tiles for piece in left])
-        self.pieces = [_group_by_shape(_take(left, sum(tiles.count for tiles in part))) for part in parts]
-        self.tiles = tuple(tuple(map(_join_tiles, groups)) for groups in self.pieces)
+        counts = [sum(tiles.count for tiles in part) for part in parts]
+        self.pieces = [BucketPieces(_group_by_shape(_take(left, count))) for count in counts]
+        self.tiles = tuple(tuple(map(_join_tiles, pieces.by_shape)) for pieces in self.pieces)
         self._buckets: dict[Precision, list[TileBucket]] = {}
 
     def buckets(self, precision: Precision) -> list[TileBucket]:

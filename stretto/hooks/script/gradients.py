@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from array import array
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from ctypes import CDLL
 from functools import cached_property
 from itertools import chain
@@ -19,9 +19,10 @@ from ..gradient_messages import ReadGradients, WriteGradients
 from ..shared.checksum import Checksums, checksum
 from ..shared.devices import wait_for
 from ..shared.rounding import TileCodec
-from ..shared.tiles import TileBucket, Tiles
+from ..shared.tiles import Precision, Tiles
 from ..shared.torch_internals import has_addresses, norm_all
-from .gradient_layout import TensorTiles, find_layout
+from .compiled_bucket import CompiledBucket, is_plain
+from .gradient_layout import BucketPieces, TensorTiles, find_layout
 from .parts import local_part
 
 _CPU: Final = torch.device("cpu")
@@ -38,7 +39,7 @@ class TiledGradients:
     """The payload begins with two flags for each parameter: whether it has a dense gradient, and a sparse one.
 
     A GPU encodes and decodes all tiles of one shape in a bucket at once, and only their bytes cross the bus. A CPU
-    takes the tensors one by one, which saves a copy.
+    takes the tensors one by one, which saves a copy: in compiled code if they are plain, and otherwise with PyTorch.
     """
 
     def __init__(self, optimizers: Iterable[Optimizer], kernels: CDLL | None = None) -> None:
@@ -60,7 +61,7 @@ class TiledGradients:
         return float(checksum(checksums)), total, math.hypot(*self._measure(weights).tolist())
 
     def parameters_in(self, bucket: int) -> list[Tensor]:
-        numbers = {piece.tensor for alike in self._layout.pieces[bucket] for piece in alike}
+        numbers = {piece.tensor for piece in self._layout.pieces[bucket].flat}
         return [self.parameters[number - 1] for number in sorted(numbers) if number]
 
     @cached_property
@@ -69,10 +70,19 @@ class TiledGradients:
         norms = self._measure([local_part(x.coalesce().values() if x.is_sparse else x) for x in gradients])
         return norms.tolist()[: len(gradients)]
 
+    @cached_property
+    def _measures(self) -> list[tuple[int, float] | None]:
+        """For each bucket that compiled code can read, its checksum and the sum of its squares."""
+        buckets = (self._compile(pieces, self._find_gradient) for pieces in self._layout.pieces)
+        return [None if bucket is None else bucket.measure() for bucket in buckets]
+
     def checksum_buckets(self, buckets: Iterable[int]) -> list[int]:
         """Return what :meth:`write_with_checksums` would, for one bucket after the other. That waits only once."""
         checksums = Checksums(self._kernels)
         for bucket in buckets:
+            if (measured := self._measures[bucket]) is not None:
+                checksums.append(measured[0])
+                continue
             for values in self._gather(bucket):
                 checksums.add(values)
         return checksums.read()
@@ -90,62 +100,94 @@ class TiledGradients:
         return crc32(array("d", self._norms))
 
     def measure_norm(self) -> float:
-        return math.hypot(*self._norms)
+        squares = [measured[1] for measured in self._measures if measured is not None]
+        return math.sqrt(sum(squares)) if len(squares) == len(self.tiles) else math.hypot(*self._norms)
+
+    def _find_gradient(self, number: int) -> Tensor | None:
+        return self.parameters[number - 1].grad if number else None
+
+    def _compile(self, pieces: BucketPieces, find: Callable[[int], Tensor | None]) -> CompiledBucket | None:
+        """Return the bucket for compiled code, if that can handle each tensor that ``find`` returns for its number."""
+        if self._kernels is None:
+            return None
+        tensors = []
+        for piece in pieces.flat:
+            x = find(piece.tensor)
+            if x is not None and not is_plain(x, self._weights[piece.tensor - 1].numel()):
+                return None
+            tensors.append(None if x is None else x.data)  # The script may give its own tensor other memory.
+        return CompiledBucket(self._kernels, pieces, tensors)
 
     # Writing
 
     def write(self, memory: Tensor, order: WriteGradients, weight: float, *, has_samples: bool = True) -> None:
         """Samples without a token have the weight 0, but still give the parameters a gradient, of zeros."""
-        self._encode(memory, order, self._gather(order.bucket), weight, has_samples=has_samples)
+        raw = self._view_bucket(memory, order)
+        if not weight:  # (a product would keep NaN)
+            raw.zero_()
+        elif (compiled := self._compile_for(order)) is not None:
+            compiled.write(raw, order.precision, weight)
+        else:
+            self._encode(raw, order, self._gather(order.bucket), weight)
+        self._write_flags(raw, order, has_samples=has_samples)
 
     def write_with_checksums(
         self, memory: Tensor, order: WriteGradients, weight: float, *, has_samples: bool
     ) -> list[int]:
         """Do the same, and return checksums of the values. On a GPU, these come from the very copy that is encoded."""
-        gathered = list(self._gather(order.bucket))
+        raw = self._view_bucket(memory, order)
         checksums = Checksums(self._kernels)
-        for values in gathered:
-            checksums.add(values)
-        self._encode(memory, order, gathered, weight, has_samples=has_samples)
+        if (compiled := self._compile_for(order)) is not None:
+            checksums.append(compiled.write_with_checksum(raw, order.precision, weight))
+        else:
+            gathered = list(self._gather(order.bucket))
+            for values in gathered:
+                checksums.add(values)
+            self._encode(raw, order, gathered, weight)
+        if not weight:
+            raw.zero_()
+        self._write_flags(raw, order, has_samples=has_samples)
         return checksums.read()
+
+    def _view_bucket(self, memory: Tensor, order: WriteGradients) -> Tensor:
+        bucket = self._layout.buckets(order.precision)[order.bucket]
+        return memory[order.offset + bucket.start : order.offset + bucket.stop]
+
+    def _compile_for(self, order: WriteGradients) -> CompiledBucket | None:
+        """Another rank may have float64 gradients."""
+        pieces = self._layout.pieces[order.bucket]
+        return None if order.precision.is_double else self._compile(pieces, self._find_gradient)
 
     def _gather(self, bucket: int) -> Iterator[list[Tensor]]:
         """Yield the gradients for each shape of tiles. A GPU copies them into one vector."""
         pieces = self._layout.pieces[bucket]
         device = self._find_device(pieces)
-        for alike in pieces:
+        for alike in pieces.by_shape:
             values = [self._fetch(piece, device) for piece in alike]
             yield values if device == _CPU else [torch.cat(values)]
 
-    def _encode(
-        self,
-        memory: Tensor,
-        order: WriteGradients,
-        gathered: Iterable[list[Tensor]],
-        weight: float,
-        *,
-        has_samples: bool,
-    ) -> None:
+    def _encode(self, raw: Tensor, order: WriteGradients, gathered: Iterable[list[Tensor]], weight: float) -> None:
         bucket = self._layout.buckets(order.precision)[order.bucket]
-        raw = memory[order.offset + bucket.start : order.offset + bucket.stop]
         pieces = self._layout.pieces[order.bucket]
         codec = TileCodec(order.precision, self._kernels)
-        if not weight:  # (a product would keep NaN)
-            raw.zero_()
-        elif (device := self._find_device(pieces)) == _CPU:
-            for (piece, out), x in zip(_split(raw, bucket, pieces), chain.from_iterable(gathered), strict=True):
+        if (device := self._find_device(pieces)) == _CPU:
+            parts = _split(raw, order.precision, pieces)
+            for (piece, out), x in zip(parts, chain.from_iterable(gathered), strict=True):
                 codec.encode(x, piece.tiles, out, weight)
         else:
             staged = torch.empty_like(raw, device=device)
             for tiles, [x], out in zip(bucket.tiles, gathered, staged.split(bucket.sizes), strict=True):
                 codec.encode(x, tiles, out, weight)
             raw.copy_(torch.empty_like(raw, device=_CPU, pin_memory=True).copy_(staged))
+
+    def _write_flags(self, raw: Tensor, order: WriteGradients, *, has_samples: bool) -> None:
         if order.bucket == 0 and has_samples:
+            codec = TileCodec(order.precision)
             self._view_flags(raw, codec).copy_(torch.tensor(self.kinds, dtype=codec.dtype, device=_CPU))
 
     def _fetch(self, piece: TensorTiles, device: torch.device) -> Tensor:
         """The flags are written apart."""
-        gradient = self.parameters[piece.tensor - 1].grad if piece.tensor else None
+        gradient = self._find_gradient(piece.tensor)
         if gradient is None:
             return torch.zeros(piece.tiles.numel, dtype=torch.float32, device=device)
         if gradient.is_sparse and piece.tensor not in self._dense:
@@ -163,14 +205,17 @@ class TiledGradients:
         for number, bucket in enumerate(self._layout.buckets(order.precision)):
             pieces = self._layout.pieces[number]
             raw = payload[bucket.start : bucket.stop]
+            if not order.precision.is_double and (compiled := self._compile(pieces, targets.__getitem__)) is not None:
+                compiled.read(raw, order.precision, order.factor)
+                continue
             if (device := self._find_device(pieces)) == _CPU:
-                for piece, encoded in _split(raw, bucket, pieces):
+                for piece, encoded in _split(raw, order.precision, pieces):
                     _decode(codec, encoded, piece.tiles, [piece], targets, order.factor)
                 continue
             if number and not number % _BUCKETS_UNDER_WAY:
                 wait_for(device)
             staged = torch.empty_like(raw, device=_CPU, pin_memory=True).copy_(raw).to(device, non_blocking=True)
-            for tiles, alike, encoded in zip(bucket.tiles, pieces, staged.split(bucket.sizes), strict=True):
+            for tiles, alike, encoded in zip(bucket.tiles, pieces.by_shape, staged.split(bucket.sizes), strict=True):
                 _decode(codec, encoded, tiles, alike, targets, order.factor)
         for p, target in zip(self.parameters, targets[1:], strict=True):
             if p.grad is None and target is not None:
@@ -179,15 +224,14 @@ class TiledGradients:
     def _view_flags(self, payload: Tensor, codec: TileCodec) -> Tensor:
         return payload[: 2 * len(self.parameters) * codec.dtype.itemsize].view(codec.dtype).view(-1, 2)
 
-    def _find_device(self, pieces: list[list[TensorTiles]]) -> torch.device:
+    def _find_device(self, pieces: BucketPieces) -> torch.device:
         """Return where a bucket is encoded."""
-        device = self._weights[pieces[-1][-1].tensor - 1].device
+        device = self._weights[pieces.flat[-1].tensor - 1].device
         return device if has_addresses(device) else _CPU
 
 
-def _split(raw: Tensor, bucket: TileBucket, pieces: list[list[TensorTiles]]) -> Iterable[tuple[TensorTiles, Tensor]]:
-    flat = [piece for alike in pieces for piece in alike]
-    return zip(flat, raw.split([bucket.precision.count_bytes(piece.tiles) for piece in flat]), strict=True)
+def _split(raw: Tensor, precision: Precision, pieces: BucketPieces) -> Iterable[tuple[TensorTiles, Tensor]]:
+    return zip(pieces.flat, raw.split(pieces.describe(precision)[-1].tolist()), strict=True)
 
 
 def _make_room(p: Tensor, is_dense: float, is_sparse: float) -> Tensor | None:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import torch
 from torch import Tensor
-from torch.nn.parameter import is_lazy
+from torch.nn.parameter import Parameter, is_lazy
 
 from ..shared.checksum import inner_tensors
 from ..shared.torch_internals import has_storage, local_tensor
@@ -14,7 +14,8 @@ from ..shared.torch_internals import has_storage, local_tensor
 
 def local_part(p: Tensor) -> Tensor:
     """Return the real numbers that this rank holds of a parameter. Autograd does not see writes to the result."""
-    x = torch.empty(0) if is_lazy(p) else local_tensor(p).data
+    is_ordinary = type(p) is Parameter or type(p) is Tensor  # That is much faster to ask.
+    x = p.data if is_ordinary else torch.empty(0) if is_lazy(p) else local_tensor(p).data
     return torch.view_as_real(x) if x.is_complex() else x
 
 

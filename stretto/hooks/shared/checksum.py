@@ -69,6 +69,9 @@ class Checksums:
             sums = _sum_rows(sums.view(torch.int32))
         self._found.append(sums)
 
+    def append(self, found: int) -> None:
+        self._found.append(found)
+
     def read(self) -> list[int]:
         on_devices = [x for x in self._found if isinstance(x, Tensor)]
         numbers = iter(torch.cat([x.to(on_devices[0].device) for x in on_devices]).tolist() if on_devices else ())
