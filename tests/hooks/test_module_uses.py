@@ -6,8 +6,10 @@ import pytest
 import torch
 from torch import nn
 
+from stretto.hooks.script.changed_buffers import ChangedBuffers
 from stretto.hooks.script.frozen import FrozenWeights
 from stretto.hooks.script.modules import Modules
+from stretto.hooks.script.tensors import TrainedTensors
 from stretto.joined.protocol import frozen
 
 
@@ -57,6 +59,31 @@ def test_a_moving_average_belongs_although_nobody_calls_it():
     copied = copy.deepcopy(student[1]).requires_grad_(False)
     modules = survey(student, built, copied, first_step=lambda modules: modules.uses.add(copied))
     assert is_followed(built, modules) and is_followed(copied, modules)
+
+
+def test_so_does_one_inside_a_wrapper_but_not_any_model_with_a_container():
+    wrapper, other = nn.Module(), nn.Module()
+    wrapper.average = nn.Sequential(nn.Linear(4, 4), nn.ReLU()).requires_grad_(False)
+    other.layers = nn.Sequential(nn.Embedding(4, 4)).requires_grad_(False)
+    modules = survey(nn.Sequential(nn.Linear(4, 4), nn.ReLU()), wrapper, other)
+    assert is_followed(wrapper, modules) and not is_followed(other, modules)
+
+
+def test_an_average_has_the_same_name_whether_or_not_a_teacher_was_called():
+    def describe_average(*, calls):
+        student, teacher, average = Encoder(), Teacher(), Encoder().requires_grad_(False)
+        modules = survey(student, teacher, average, first_step=lambda _: calls and teacher(torch.ones(4)))
+        average[0].weight.fill_(1)
+        return ChangedBuffers(modules, TrainedTensors()).describe([])
+
+    assert describe_average(calls=True) == describe_average(calls=False) != []
+
+
+def test_a_teacher_that_is_called_only_later_is_compared_at_the_start_unless_its_memory_is_foreign():
+    student, teacher, engine = Encoder(), Teacher(), nn.Module()
+    engine.weight = nn.Parameter(torch.frombuffer(bytearray(16), dtype=torch.float32), requires_grad=False)
+    names = [name for name, _ in survey(student, teacher, engine).name_parameters()]
+    assert "Teacher.0.weight" in names and "Module.weight" not in names
 
 
 def test_the_buffers_of_a_queue_belong_although_nobody_calls_it():

@@ -1,6 +1,7 @@
 """Under all-reduce, a machine process keeps the weights on its disk, and most rounds only compare checksums."""
 
 import errno
+import math
 import sys
 from pathlib import Path
 
@@ -64,6 +65,7 @@ def large_model(monkeypatch):
         skip(model)
 
     monkeypatch.setattr("stretto.joined.machine.disk._FEW_WEIGHTS", 0)
+    monkeypatch.setattr("stretto.joined.machine.disk.pause_after_save", lambda *_: math.inf)
     monkeypatch.setattr("stretto.joined.machine.disk_tensors._MIN_BYTES", 1)
     monkeypatch.setattr("stretto.core.allocator._OWN_PAGES_BYTES", 1)
     monkeypatch.setattr(Model, "skip_round", skip_round)

@@ -28,7 +28,7 @@ class ChangedBuffers:
     """A tensor is named by the class of its module, its key, its form, and its number among those that are alike.
 
     So a wrapper such as DDP, which only one machine may have, changes no name. Trained tensors are counted too, since a
-    script that lags may not train all of them yet.
+    script that lags may not train all of them yet. So are those of unused models, which another script may have called.
     """
 
     def __init__(self, modules: Modules, tensors: TrainedTensors) -> None:
@@ -83,24 +83,25 @@ class ChangedBuffers:
         self._found = {}
         counts = Counter[str]()
         exchanged = self._find_exchanged(list(self._modules))
-        for label, one in (*kept.items(), *self._in_modules(exchanged)):
+        shown = {id(x) for one in self._modules for x in (*one.parameters.values(), *one.buffers.values())}
+        followed = (shown | {id(one.tensor) for one in kept.values()}) - exchanged
+        for label, one in (*kept.items(), *self._in_modules(followed)):
             for name, x in plain_parts(label, local_part(one.tensor)):
                 form = f"{name} {x.dtype} {list(x.shape)}"
                 counts[form] += 1
                 is_averaged = one.is_averaged and name == label and x.itemsize > 1  # (not if it is quantized)
-                if id(one.tensor) not in exchanged:
+                if id(one.tensor) in followed:
                     self._found[f"{form} {counts[form]}"] = _Found(x, one.has_changed, is_averaged)
 
-    def _in_modules(self, exchanged: set[int]) -> Iterator[tuple[str, _Found]]:
+    def _in_modules(self, followed: set[int]) -> Iterator[tuple[str, _Found]]:
         """Weights and the statistics of norms have a mean. The rows of a codebook or a queue may be in any order."""
         seen = set()
         for one in self._modules:
-            for tensors, is_averaged in ((one.parameters, True), (one.buffers, one.is_norm)):
-                for key, x in tensors.items():
-                    if id(x) not in seen:
-                        seen.add(id(x))
-                        has_changed = id(x) not in exchanged and one.has_changed(key, x)
-                        yield f"{one.kind}.{key}", _Found(x, has_changed, is_averaged)
+            for key, x, is_parameter in one.list_all():
+                if id(x) not in seen:
+                    seen.add(id(x))
+                    has_changed = id(x) in followed and one.has_changed(key, x)
+                    yield f"{one.kind}.{key}", _Found(x, has_changed, is_parameter or one.is_norm)
 
     def _find_exchanged(self, modules: Sequence[Contents]) -> set[int]:
         """Return the ``id`` of each trained tensor. If most are in no module, they are the modules' master weights."""

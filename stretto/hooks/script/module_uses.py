@@ -17,7 +17,7 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from ..data.checks.inputs import has_compiled
-from ..shared.torch_internals import before_each_compilation, is_compiled_wrapper, own_parameters
+from ..shared.torch_internals import before_each_compilation, is_compiled_wrapper, own_children, own_parameters
 
 _ENGINES: Final = ("vllm", "sglang")
 """These packages also call their models."""
@@ -25,6 +25,11 @@ _ENGINES: Final = ("vllm", "sglang")
 
 def is_engine(model: nn.Module) -> bool:
     return type(model).__module__.partition(".")[0] in _ENGINES
+
+
+def outline(module: nn.Module) -> tuple[type, ...]:
+    """Return its class and those of its children, since the class of a container says nothing."""
+    return type(module), *map(type, own_children(module).values())
 
 
 def is_trainable(modules: Iterable[nn.Module]) -> bool:
@@ -44,10 +49,15 @@ class ModuleUses:
     def add(self, module: nn.Module) -> None:
         self._used[id(module)] = module
 
-    def belongs(self, model: nn.Module, modules: Sequence[nn.Module], trained_kinds: Collection[type]) -> bool:
-        """Return whether a model, which consists of these modules, is trained, called, or a copy such as an average."""
-        is_used = self._misses_calls or any(id(module) in self._used for module in modules)
-        return is_used or type(model) in trained_kinds or is_trainable(modules)
+    def belongs(self, model: nn.Module, modules: Sequence[nn.Module], trained: Collection[tuple[type, ...]]) -> bool:
+        """Return whether a model, which consists of these modules, is trained or called, or has an average of one.
+
+        Args:
+            trained: the :func:`outline` of each trained model, and of its parts.
+        """
+        if self._misses_calls or any(id(module) in self._used for module in modules) or is_trainable(modules):
+            return True
+        return any(kind is type(model) for kind, *_ in trained) or any(outline(one) in trained for one in modules)
 
     def watch_calls(self) -> None:
         """A compiled model would warn of a hook on all modules, and be compiled again."""

@@ -19,7 +19,7 @@ from ..shared.torch_internals import (
     unsaved_buffer_names,
 )
 from ..shared.unrecorded import unrecorded
-from .module_uses import ModuleUses, is_engine, is_trainable
+from .module_uses import ModuleUses, is_engine, is_trainable, outline
 from .parts import local_part, plain_parts
 
 _SAMPLE_NUMEL: Final = 1 << 16
@@ -53,6 +53,11 @@ class Contents:
     def buffers(self) -> dict[str, Tensor]:
         saved = {key: x for key, x in self._buffers.items() if x is not None and key not in self._unsaved}
         return saved if self.belongs else {key: x for key, x in saved.items() if not _has_foreign_memory(x)}
+
+    def list_all(self) -> Iterator[tuple[str, Tensor, bool]]:
+        """Yield the key of each tensor, the tensor, and whether it is a parameter. Read only those that are shown."""
+        yield from ((key, p, True) for key, p in self._parameters().items() if p is not None)
+        yield from ((key, x, False) for key, x in self._buffers.items() if x is not None and key not in self._unsaved)
 
     def note_parameters(self) -> None:
         if self.belongs and not self._has_parameters:
@@ -100,8 +105,8 @@ class Modules:
         models: dict[int, tuple[nn.Module, list[nn.Module]]] = {}
         for module, top in found:
             models.setdefault(id(top), (top, []))[1].append(module)
-        trained_kinds = {type(module) for module, top in found if _is_trained_model(module, top)}
-        belongs = {key: self.uses.belongs(top, modules, trained_kinds) for key, (top, modules) in models.items()}
+        trained = {outline(module) for module, top in found if _is_trained_model(module, top)}
+        belongs = {key: self.uses.belongs(top, modules, trained) for key, (top, modules) in models.items()}
         return [(module, belongs[id(top)]) for module, top in found]
 
     def survey(self, *, begins_training: bool) -> None:
@@ -114,8 +119,9 @@ class Modules:
             contents.is_of_set_up |= begins_training
 
     def name_parameters(self) -> list[tuple[str, Tensor]]:
-        followed = {id(p) for contents in self for p in contents.parameters.values()}
-        return [(name, p) for name, p in name_parameters(self._list()) if id(p) in followed]
+        """Return those that are safe to read. A teacher that the script calls only later is among them."""
+        readable = {id(x) for one in self for _, x, _ in one.list_all() if one.belongs or not _has_foreign_memory(x)}
+        return [(name, p) for name, p in name_parameters(self._list()) if id(p) in readable]
 
     def of_models_with(self, ids: set[int]) -> list[tuple[str, Contents]]:
         """Return the paths and contents of all modules in the models that have one of these parameters."""
@@ -137,7 +143,7 @@ def _is_trained_model(module: nn.Module, top: nn.Module) -> bool:
 
 
 def _has_foreign_memory(x: Tensor) -> bool:
-    return type(x) is Tensor and has_storage(x) and not x.untyped_storage().resizable()
+    return type(x) in (Tensor, nn.Parameter) and has_storage(x) and not x.untyped_storage().resizable()
 
 
 def _follow_parameters(module: nn.Module) -> Callable[[], Mapping[str, Tensor | None]]:

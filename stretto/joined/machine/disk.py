@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
@@ -25,7 +26,7 @@ from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.model import Model
 from stretto.joined.machine.result import MachineResult
 from stretto.joined.machine.saved_transfer import fetch_saved
-from stretto.joined.machine.saving import Saver
+from stretto.joined.machine.saving import Saver, pause_after_save
 from stretto.joined.machine.script_state import ScriptState
 from stretto.joined.protocol.attendance import reach
 from stretto.joined.protocol.disk import Disk, Extras, Saved
@@ -49,6 +50,8 @@ _KEEP_SECONDS: Final = 600.0
 """While its script is away, a machine keeps its last complete state this long. Then it saves the weights alone."""
 _FEW_WEIGHTS: Final = 1 << 20
 """A copy of so many takes no longer than the rest of a round."""
+_RECENT_COPIES: Final = 3
+"""The quickest of so many rounds tells what a copy takes. The others may have waited for a lost machine."""
 
 
 class ThisDisk(Disk):
@@ -75,6 +78,8 @@ class ThisDisk(Disk):
         self._on_disk = on_disk
         self._state_of_weights = RunState()
         """That of the last round which has copied the scripts' weights."""
+        self._copy_seconds = deque[float](maxlen=_RECENT_COPIES)
+        self._copied_at = time.monotonic()
         self._leads = False
         self._kept = ScriptState(group.label, memory, on_disk)
         self._kept_at = -math.inf
@@ -82,7 +87,9 @@ class ThisDisk(Disk):
         self._resume_source: Status | None = None
         """The machine whose files this one needs before the first start of a resumed command."""
         self.is_stopping = False
-        self._saver = Saver(self._folder.saved_state, self._snapshot_if_better) if self._folder else None
+        self._saver = (
+            Saver(self._folder.saved_state, self._snapshot_if_better, self._estimate_copy) if self._folder else None
+        )
         self._result = MachineResult(launch, host, group, self._folder, self._say)
         self._backup = MachineBackup(launch, host, self._folder) if self._folder else None
         self._names: dict[str, str] = {}
@@ -118,16 +125,30 @@ class ThisDisk(Disk):
             self._host.script.buffers = extras.buffers
 
     def advance(self, change: Callable[[], RunState]) -> RunState:
+        begun = time.monotonic()
+        had_skipped = self._model.skipped_rounds > 0
         state = change() if self._saver is None else self._saver.advance(change)
         if not self._model.skipped_rounds:
             self._state_of_weights = state
+            self._copied_at = time.monotonic()
+            self._copy_seconds.append(self._copied_at - begun if had_skipped else math.inf)
         return state
+
+    def _estimate_copy(self) -> float:
+        """Return what a round takes to copy the weights; 0 if the recent ones have all done that anyway."""
+        return min(filter(math.isfinite, self._copy_seconds.copy()), default=0.0)
 
     @property
     def wants_weights(self) -> bool:
-        """The other machines save when the leader does. Else each would have its own rounds that copy the weights."""
-        is_due = self._leads and self._saver is not None and self._saver.is_due
-        return is_due or self.is_stopping or count_weights(self._model.slots) <= _FEW_WEIGHTS
+        """The other machines save when the leader does. Else each would have its own rounds that copy the weights.
+
+        A run that is never saved copies them too, since its scripts may end without a last round.
+        """
+        if self.is_stopping or count_weights(self._model.slots) <= _FEW_WEIGHTS:
+            return True
+        if self._saver is None:
+            return self._leads and time.monotonic() >= self._copied_at + pause_after_save(self._estimate_copy(), 0.0)
+        return self._leads and self._saver.is_due
 
     def amend(self, change: Callable[[RunState], RunState]) -> None:
         if self._saver is not None:
@@ -320,7 +341,8 @@ class ThisDisk(Disk):
             self._keep_final(self._folder, state)
         weights = count_weights(self._model.slots)
         is_saved = self._result.deliver(holders, machine, weights, lambda: self._offer_final(state))
-        if self._launch.output and not is_saved and (last := reach(holders[0], state)) > state.global_step:
+        are_offered = self._launch.output or (self._kept_as and self._model.skipped_rounds)
+        if are_offered and not is_saved and (last := reach(holders[0], state)) > state.global_step:
             self._say(f"the final weights are those after step {state.global_step:,} of {last:,}, the last shared ones")
         if self._launch.bucket:
             self._say(f"any backup of this run stays in {redact(self._launch.bucket)} until you delete it")

@@ -415,6 +415,8 @@ class Model:
                 self._host.warn("the machines whose scripts had edited weights were lost, and so is that edit")
                 self.updates.discard([block for block in self._parameters if block.slot in slots])
                 is_complete = False
+        if not self._exchange.has_weights:
+            gather(self._collectives, 0, int)  # (only this tells a machine that it was cut off, and has no mean)
         if is_complete:
             self.skipped_rounds = 0
         written = frozenset[str]().union(*exchange.written.values())

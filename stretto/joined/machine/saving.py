@@ -64,15 +64,19 @@ class Saver:
 
     Args:
         snapshot: returns the run with this state, on the memory of the agent; None if it is not to be saved.
+        estimate_copy: returns the seconds that the rounds need to fetch the weights for a save.
 
     Attributes:
         former: a file that is removed once this one is written.
     """
 
-    def __init__(self, path: Path, snapshot: Callable[[RunState], SavedRun | None]) -> None:
+    def __init__(
+        self, path: Path, snapshot: Callable[[RunState], SavedRun | None], estimate_copy: Callable[[], float] = float
+    ) -> None:
         self._path = path
         self._request = path.with_name(SAVE_REQUEST)
         self._snapshot = snapshot
+        self._estimate_copy = estimate_copy
         self.former: Path | None = None
         self._weights = threading.Lock()
         self._file = threading.Lock()
@@ -141,8 +145,9 @@ class Saver:
             else:
                 self._write(saved, partial(_check_unchanged, saved, checksum(b"", saved.tensors)))
             now = time.monotonic()
-            self._due_at = now + pause_after_save(now - begun, now - self._begun)
-            self._allowed_at = now + (now - begun) / _MAX_BUSY
+            seconds = now - begun + self._estimate_copy()
+            self._due_at = now + pause_after_save(seconds, now - self._begun)
+            self._allowed_at = now + seconds / _MAX_BUSY
             with suppress(OSError):
                 self._request.unlink()
 

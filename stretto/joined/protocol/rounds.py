@@ -36,8 +36,8 @@ _MEASURED_SECONDS: Final = 5.0
 _CALLED: Final = 1
 _EXTENDED: Final = 2
 _WEIGHTS_LOST: Final = (
-    "all scripts that had the latest weights were lost at once; start the run again with --resume, which continues "
-    "from the saved state"
+    "all scripts that had the latest weights were lost at once; start the run again. With --hosts or --invite, add "
+    "--resume to continue from its saved state"
 )
 
 

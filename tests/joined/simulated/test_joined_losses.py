@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from joined_clusters import FAR, THREE, TWO, run
+from test_shared_steps_faults import sharing
 
 from stretto.joined.machine.model import Model
 from stretto.simulation import Fault
@@ -15,17 +16,18 @@ pytestmark = pytest.mark.slow
 def strike(monkeypatch):
     """Return a function that plans a fault for the first call of a method of ``Model`` whose arguments fit."""
 
-    def plan(method, label, kind, fits=lambda *_: True):
+    def plan(method, label, kind, fits=lambda *_: True, *, after=False):
         original, struck = getattr(Model, method), []
 
         def call(model, *args):
+            result = original(model, *args) if after else None
             process = model._host._process
             if process.label == label and not struck and fits(*args):
                 struck.append(Fault(0.0, kind, (label,), 4.0))
                 process.cluster.faults = struck
                 process.cluster.clock.after(0.0, None, lambda: process.cluster._inject(struck[0]))
                 model._host.sleep(6.0)
-            return original(model, *args)
+            return result if after else original(model, *args)
 
         monkeypatch.setattr(Model, method, call)
 
@@ -41,9 +43,10 @@ def test_a_machine_that_returns_within_an_exchange_adopts_the_state_of_the_run(s
     assert ends_after_fault(run(THREE, strategy="local_sgd(8)"))
 
 
-def test_a_machine_that_is_cut_off_in_an_exchange_does_not_save_that_round(strike, monkeypatch):
+@pytest.fixture
+def equal_saves(monkeypatch):
+    """Save each round, and check that all machines save the same weights."""
     monkeypatch.setattr("stretto.simulation.joined.disk._SAVED_ROUNDS", 1.0)
-    strike("exchange", 1, "cut", lambda exchange: exchange.fragments)
     by_round, snapshot = {}, Model.snapshot
 
     def compare(model, state):
@@ -51,7 +54,20 @@ def test_a_machine_that_is_cut_off_in_an_exchange_does_not_save_that_round(strik
         return snapshot(model, state)
 
     monkeypatch.setattr(Model, "snapshot", compare)
+
+
+@pytest.mark.usefixtures("equal_saves")
+def test_a_machine_that_is_cut_off_in_an_exchange_does_not_save_that_round(strike):
+    strike("exchange", 1, "cut", lambda exchange: exchange.fragments)
     assert ends_after_fault(run(THREE))
+
+
+@pytest.mark.usefixtures("equal_saves")
+def test_nor_does_one_without_a_script_save_old_weights_of_an_all_reduce(strike):
+    strike("_measure_drift", 2, "cut", lambda exchange, _: 2 not in exchange.written, after=True)
+    crashes = Fault(2.0, "crash", (2,)), Fault(12.0, "crash", (2,))  # (the last fault ends all cuts)
+    cluster = run(sharing(3, steps=64), *crashes)
+    assert cluster.faults[0].kind == "cut" and cluster.outcome == "ended"
 
 
 def test_the_run_continues_after_a_power_cut(monkeypatch):
