@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
@@ -90,6 +91,7 @@ def _let_failed_machine_exit_first(stop: _Stop, failure: CommandFailed) -> None:
 def main(launch: Launch) -> int:
     """Take part in the run that the environment describes, and return the exit code."""
     stop = _Stop()
+    gc.freeze()  # (a collection of what PyTorch has imported would stall all machines for a fifth of a second)
     adopt_orphans(True)
     connection = Connection(launch.machines)
     if launch.threads is None:

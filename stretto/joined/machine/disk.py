@@ -126,17 +126,21 @@ class ThisDisk(Disk):
 
     def advance(self, change: Callable[[], RunState]) -> RunState:
         begun = time.monotonic()
-        had_skipped = self._model.skipped_rounds > 0
         state = change() if self._saver is None else self._saver.advance(change)
         if not self._model.skipped_rounds:
+            if state.round > self._state_of_weights.round:
+                self._copied_at = time.monotonic()
+                self._copy_seconds.append(self._copied_at - begun)
             self._state_of_weights = state
-            self._copied_at = time.monotonic()
-            self._copy_seconds.append(self._copied_at - begun if had_skipped else math.inf)
         return state
 
     def _estimate_copy(self) -> float:
-        """Return what a round takes to copy the weights; 0 if the recent ones have all done that anyway."""
-        return min(filter(math.isfinite, self._copy_seconds.copy()), default=0.0)
+        """Return the seconds of a round that copies the weights; 0 if all rounds do that anyway."""
+        return 0.0 if self._always_copies else min(self._copy_seconds.copy(), default=0.0)
+
+    @property
+    def _always_copies(self) -> bool:
+        return self._model.has_local_steps or count_weights(self._model.slots.copy()) <= _FEW_WEIGHTS
 
     @property
     def wants_weights(self) -> bool:
@@ -144,7 +148,7 @@ class ThisDisk(Disk):
 
         A run that is never saved copies them too, since its scripts may end without a last round.
         """
-        if self.is_stopping or count_weights(self._model.slots) <= _FEW_WEIGHTS:
+        if self.is_stopping or self._always_copies:
             return True
         if self._saver is None:
             return self._leads and time.monotonic() >= self._copied_at + pause_after_save(self._estimate_copy(), 0.0)

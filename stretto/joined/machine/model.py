@@ -56,6 +56,7 @@ class Model:
         slots: the tensor of each slot.
         drift: how far a machine was from the mean in the last exact exchange, as a fraction of the update's norm.
         skipped_rounds: the rounds since the shared weights were the scripts' weights.
+        has_local_steps: whether local steps have begun, so that the weights stay in the memory.
     """
 
     def __init__(
@@ -80,7 +81,7 @@ class Model:
         self.skipped_rounds = 0
         self._stages = 0
         self._has_begun = False
-        self._has_local_steps = False
+        self.has_local_steps = False
         self._parked = ParkedWeights(disk)
         self._is_in_memory = False
         self.updates = Updates(memory, self._parameters, self._shared_tensors)
@@ -123,7 +124,7 @@ class Model:
         self._collectives.keep_record(zlib.compress(msgspec.msgpack.encode(config)))
 
     def _allocate(self, slots: Sequence[Slot]) -> None:
-        self._host.check_memory(slots, has_local_steps=self._has_local_steps)
+        self._host.check_memory(slots, has_local_steps=self.has_local_steps)
         self.slots |= zip(slots, self._memory.add(slots), strict=True)
         for block in divide(slots) if self.config.is_default else map(Block, slots):
             x = self.slots[block.slot]
@@ -161,7 +162,7 @@ class Model:
 
     def begin_local_steps(self) -> None:
         """Keep the weights in the memory from now on. All machines call it before they exchange updates."""
-        self._has_local_steps = True
+        self.has_local_steps = True
         if self._has_begun and not self._exchange.has_weights:
             self._host.check_memory(list(self.slots), has_local_steps=True)
             self.unpark()
@@ -180,7 +181,7 @@ class Model:
         self._parked.clear()
         if not self._has_begun:
             self._fetch_record()
-            self._has_local_steps = not self.config.is_default
+            self.has_local_steps = not self.config.is_default
             self._allocate(self.config.stages[0])
             self._begin()
         self._exchange.join()
@@ -222,7 +223,7 @@ class Model:
 
     def _grow(self) -> list[nn.Parameter]:
         """The other machines exchange more weights than this one. Add the next ones, and return all."""
-        self._has_local_steps = True
+        self.has_local_steps = True
         if self._exchange.has_weights:
             if self._stages == len(self.config.stages):
                 self._fetch_record()
@@ -266,7 +267,7 @@ class Model:
         """Load a saved run. Its slots are added stage by stage, as on a machine that joins later."""
         header = saved.header
         weights = saved.blocks()
-        self._has_local_steps = not sync_mode_of(header.config, header.state).is_synchronous
+        self.has_local_steps = not sync_mode_of(header.config, header.state).is_synchronous
         self.publish(replace(header.config, strategy=header.strategy) if header.config.is_default else header.config)
         self.unpark()
         for index, slots in enumerate(header.config.stages):
@@ -275,7 +276,7 @@ class Model:
                 torch.cat([x.reshape(-1) for x in weights.pop(slot)], out=self.slots[slot].view(-1))
             if not index:
                 self._begin()
-        if not self._has_local_steps:
+        if not self.has_local_steps:
             self._parked.copy_from(self._parameters.values())
             self.park()
             return
@@ -329,7 +330,7 @@ class Model:
         self.publish(replace(config, strategy=strategy, stages=[*config.stages, list(slots)]))
         if not config.stages:
             self._begin()
-        if not self._has_local_steps:
+        if not self.has_local_steps:
             self._start_from(set(slots))
         elif config.stages or config.is_default:
             self._switch(strategy)
