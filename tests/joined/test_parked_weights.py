@@ -2,6 +2,7 @@
 
 import errno
 import math
+import os
 import sys
 from pathlib import Path
 
@@ -46,14 +47,16 @@ def test_with_a_full_disk_they_are_in_the_memory_and_one_warning_says_so(tmp_pat
     assert capfd.readouterr().err.count("uses its memory instead") == 1
 
 
-def test_released_slots_take_no_memory():
+def test_released_slots_and_gradients_take_no_memory():
     memory = SharedMemory()
+    os.pwrite(memory.file, bytes(2_000_000), memory.grow_for_gradients(2_000_000))
     for x in memory.add([Slot(str(number), "", (100, 100), "torch.float32") for number in range(100)]):
         x.fill_(1)
     file = Path(f"/proc/self/fd/{memory.file}")
-    assert file.stat().st_blocks * 512 >= 4_000_000
+    assert file.stat().st_blocks * 512 >= 6_000_000
     memory.release_slots()
-    assert file.stat().st_blocks * 512 <= 8192
+    memory.release_gradients()
+    assert file.stat().st_blocks * 512 <= 4 * 4096
 
 
 @pytest.fixture

@@ -58,7 +58,7 @@ class GradientBuffer:
 
     def _reserve(self, sizes: Sequence[int]) -> list[int]:
         if self._start + sum(sizes) > len(self._mapped):
-            self._start, _ = self._memory.grow(8 * sum(sizes))  # (only the pages that are written take memory)
+            self._start = self._memory.grow_for_gradients(8 * sum(sizes))  # (only written pages take memory)
             self._mapped = self._collectives.map_memory(self._memory.file, self._memory.size)
         return list(accumulate(sizes[:-1], initial=self._start))
 

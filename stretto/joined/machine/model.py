@@ -151,6 +151,7 @@ class Model:
     def unpark(self) -> None:
         """Put the shared weights into the memory, where scripts can read them, and overwrite them with their own."""
         if not self._is_in_memory:
+            self._memory.release_gradients()
             self._parked.copy_to(self._parameters.values())
             self._is_in_memory = True
 

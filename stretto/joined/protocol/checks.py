@@ -17,7 +17,7 @@ _SAME_FROZEN: Final = (
     "all machines load that file"
 )
 _BYTES_FOR_ALL_REDUCE: Final = 8
-"""For each weight: its exact gradient, and its value in a round that copies it."""
+"""For each weight in the first round: its value, and the rank's copy of its initial one. Later rounds need half."""
 _BYTES_FOR_LOCAL_STEPS: Final = 22
 """The most that was measured: the present and the shared weights, the momentum, and the state for a newcomer."""
 
