@@ -90,6 +90,7 @@ def test_in_a_thousand_steps_with_changing_members_nothing_grows() -> None:
 
 
 @pytest.mark.proof
+@pytest.mark.timeout(3 * 3600)  # (it takes over 20 minutes of a core, which it shares with other tests)
 def test_in_a_hundred_thousand_steps_with_changing_members_nothing_grows() -> None:
     assert check_long_run(100_000) < 8 << 20
 
