@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from ..data.passes import Pass
@@ -12,7 +13,7 @@ _PATIENCE: Final = 5
 
 
 class SkippedSlices:
-    """Counts the slices until the first one has a backward pass, or a step."""
+    """Counts the slices until the first one has a backward pass, or a step with gradients."""
 
     def __init__(self) -> None:
         self._drawn = 0
@@ -23,9 +24,9 @@ class SkippedSlices:
     def on_backward(self, batch: Batch) -> None:
         self.has_trained |= batch.sliced is not None
 
-    def on_step(self) -> None:
+    def on_step(self, has_gradients: Callable[[], bool]) -> None:
         """A script that gets its gradients from ``autograd.grad()`` makes no backward pass."""
-        self.has_trained |= self._has_slice
+        self.has_trained = self.has_trained or (self._has_slice and has_gradients())
 
     def on_batch(self, current: Pass, batch: Batch, micro_batches: int) -> None:
         self._has_slice = batch.sliced is not None
