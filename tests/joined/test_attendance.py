@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from stretto.hooks.data_messages import DataState
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.assignments import Assignment
-from stretto.hooks.shared.recipes import SLICES, Recipe
+from stretto.hooks.shared.recipes import BATCHES, SLICES, Recipe
 from stretto.joined.protocol import attendance
 from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.replicas import ReplicaProgress, ReplicaState
@@ -60,3 +60,17 @@ def test_no_script_is_admitted_before_a_new_optimizer_or_at_an_unannounced_save(
     statuses = [Status(label=m, machine=m, state="waiting", global_step=23 - m, report=reports[m]) for m in (0, 1)]
     division = division_of(RunConfig(options=Options(), machines=2, division=SLICES))
     assert division.plan(state, statuses, find_participants(statuses, state), {}).admitted == admitted
+
+
+@pytest.mark.parametrize(("admitted_at", "keeps_work"), [(0, False), (70, True)])
+def test_a_slow_leader_of_a_plain_loop_keeps_work_beside_a_script_that_has_restarted(admitted_at, keeps_work):
+    replicas = {m: ReplicaProgress(state=ReplicaState.ACTIVE, round=9) for m in range(3)}
+    replicas[2] = replace(replicas[2], admitted_at=admitted_at)
+    speeds = {0: (0.01, 99), 1: (0.01, 99), 2: (100.0, 99)}
+    sharing = Sharing(assignments=(Assignment(0, (1 / 3,) * 3),), machines=3, has_own_loop=True, speeds=speeds)
+    state = replace(TRAINED, global_step=90, replicas=replicas, sharing=sharing)
+    report = Report(steps=10, data=DataState(division=BATCHES, recipe=Recipe(micro_batches=3)))
+    statuses = [Status(label=m, machine=m, state="waiting", global_step=100, report=report) for m in range(3)]
+    division = division_of(RunConfig(options=Options(), machines=3, division=BATCHES))
+    plan = division.plan(state, statuses, find_participants(statuses, state), {})
+    assert bool(plan.state.sharing.assignments[-1].fraction_of(0)) == keeps_work

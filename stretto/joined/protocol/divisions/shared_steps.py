@@ -299,11 +299,11 @@ class SharedSteps:
 
 
 def _find_needed_leader(state: RunState, ready: Sequence[Participant]) -> int | None:
-    """Return the leader of a plain loop if all others have replayed more. A false past may show only at the end."""
+    """Return the leader of a plain loop if another script has replayed more. A false past may show only at the end."""
     since = state.of(state.leader).admitted_at
     others = [state.of(one.machine) for one in ready if one.machine != state.leader]
-    has_equal = any(not other.is_behind and other.admitted_at <= since for other in others)
-    return state.leader if state.sharing.has_own_loop and not has_equal else None
+    has_later = any(other.is_behind or other.admitted_at > since for other in others)
+    return state.leader if state.sharing.has_own_loop and has_later else None
 
 
 def _count_lead(report: Report) -> int:
