@@ -141,8 +141,8 @@ class _CommandAfterDashes(click.Command):
     type=float,
     metavar="X",
     help="Multiply all learning rates by X inside optimizer steps; 1 keeps the script's rates. [default: for Adam and "
-    "its relatives, the square root of the number of machines that divide an epoch; 1 with --strategy or --steps. "
-    "Shared steps get up to that factor while they average their weights every 4 steps]",
+    "its relatives, 1.3, 1.7 or 2.2 if 2, 4 or 8 machines divide an epoch, with a shorter momentum; 1 with --strategy "
+    "or --steps. Shared steps get a similar factor while they average their weights every 4 steps]",
 )
 @click.option(
     "--share",

@@ -37,6 +37,7 @@ class Gradients(Message):
         global_step, turn: the number of the step, and of the all-reduce within that step.
         turns: how many all-reduces its latest steps usually had.
         tiles, is_double: what the rank would write. A machine has tiles for each of its ranks, unless they are equal.
+        orthogonalizes: whether one of its optimizers does that to the gradients, as Muon does.
         positions: a checksum of which of the optimizers' parameters these are. Layers of one shape have equal tiles.
         origin: in its first all-reduce, a checksum of the shape of its steps, and ``sketch_weights()``.
         content: a checksum of its gradients, if the machine has several ranks.
@@ -63,6 +64,7 @@ class Gradients(Message):
     turns: int = 1
     tiles: tuple[TileLayout, ...]
     is_double: bool = False
+    orthogonalizes: bool = False
     positions: int = 0
     origin: tuple[float, ...] = ()
     content: int = 0

@@ -143,6 +143,7 @@ class Arrival(Message):
         needs_full_sync: whether the script may save its model next, so that all machines need the same weights.
         written: the tensors that it has written since the last arrival, unless it does so routinely.
         names: if there are new tensors, the name that each tensor has in its model, if it is in one.
+        tables: if there are new tensors, those that are embeddings.
         changed_buffers: the buffers and moving averages that the training has changed, if it ``needs_full_sync``.
         buffers: from rank 0 now and then, for the saved state.
         loss, loss_weight: the mean loss of its steps since the last arrival, and their work in whole steps.
@@ -174,6 +175,7 @@ class Arrival(Message):
     new: list[NewTensor] = field(default_factory=list)
     written: list[str] = field(default_factory=list)
     names: dict[str, str] = field(default_factory=dict)
+    tables: list[str] = field(default_factory=list)
     changed_buffers: list[StateTensor] = field(default_factory=list)
     buffers: dict[str, Buffer] = field(default_factory=dict)
     loss: float | None = None
@@ -291,6 +293,8 @@ class Resume(Message):
         rates: use these learning rates instead of the script's.
         rates_are_limits: use them only where the script's own are higher.
         factor: the default factor on the learning rates.
+        shortening: with that factor, the steps of the script alone for which a step stands.
+        averages_weights: whether the default strategy averages the weights of several machines.
         data: how far the run has trained this machine's share.
         shortfall: what stays untrained of the script's present epoch.
         assignments: the machines' fractions of the shared steps, the earliest first.
@@ -316,6 +320,8 @@ class Resume(Message):
     all_reduces: bool = False
     record: tuple[RecordPiece, ...] = ()
     has_predecessor: bool = False
+    shortening: float = 1.0
+    averages_weights: bool = False
 
 
 @dataclass(frozen=True)

@@ -6,19 +6,19 @@ import torch
 from stretto.hooks.messages import Resume
 from stretto.hooks.script.learning_rates import LearningRates
 from stretto.hooks.settings import Options
-from stretto.joined.protocol.rates import default_factor, has_default_factor
+from stretto.joined.protocol.rates import default_factor, has_default_factor, shortening_of
 from stretto.joined.protocol.reporting.first_lines import describe_factor
 from stretto.joined.protocol.run_state import RunConfig, RunState
 
 
-def test_the_factor_ramps_up_to_the_root_of_the_machines_that_contribute():
+def test_the_factor_ramps_up_with_the_machines_that_contribute():
     rounds = (2, [1] * 4), (16, [1] * 4), (32, [1] * 4), (48, [1]), (64, [1] * 64), (64, [4, 1])
     found = [default_factor(RunState(steps=steps), shares) for steps, shares in rounds]
-    assert 1 < found[0] < found[1] < found[2] and found[2:] == [2, 1, 8**0.5, 1.25**0.5]
+    assert 1 < found[0] < found[1] < found[2] and [*map(shortening_of, found[2:])] == pytest.approx([4, 1, 8, 1.25])
 
 
 def test_machines_that_cannot_shorten_an_epoch_do_not_raise_the_factor():
-    assert [default_factor(RunState(steps=32), [1] * 4, most) for most in (1, 2, 9)] == [1, 2**0.5, 2]
+    assert [round(default_factor(RunState(steps=32), [1] * 4, most), 2) for most in (1, 2, 9)] == [1, 1.3, 1.68]
     assert not describe_factor(RunConfig(options=Options(), machines=4), makes_fewer_steps=True, max_shortening=1)
 
 
@@ -86,3 +86,29 @@ def test_an_optimizer_inside_a_wrapper_gets_the_factor_once_and_only_in_its_step
         rates.restore(inner)
         rates.restore()
     assert used == [1, 3, 3] and group["lr"] == wrapper.param_groups[0]["lr"] == 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "extra", "is_sparse", "resume", "expected"),
+    [
+        ("AdamW", {}, False, Resume(1, shortening=2), {"betas": (0.9**2, 0.999)}),
+        ("AdamW", {}, False, Resume(1, averages_weights=True), {}),
+        ("AdamW", {"train_mode": True}, False, Resume(1, shortening=2), {}),
+        ("Muon", {}, False, Resume(1, shortening=4), {"momentum": 0.95**4}),
+        ("SGD", {"momentum": 0.9}, False, Resume(1, shortening=4), {}),
+        ("SparseAdam", {}, True, Resume(1, averages_weights=True), {"betas": (0, 0.999)}),
+        ("SparseAdam", {}, True, Resume(1), {}),
+    ],
+)
+def test_local_steps_shorten_the_momentum_of_adam_and_muon_inside_the_step(kind, extra, is_sparse, resume, expected):
+    weight, rates = torch.zeros(2, 2), LearningRates(None)
+    weight.grad = torch.eye(2).to_sparse() if is_sparse else torch.eye(2)
+    optimizer = getattr(torch.optim, kind)([{"params": [weight], **extra}], 1.0)
+    optimizer.register_state_dict_post_hook(rates.save_own)
+    own, saved = dict(optimizer.param_groups[0]), optimizer.state_dict()
+    for _ in range(2):
+        rates.restore()
+        rates.apply(optimizer, "0.0", resume)
+    assert optimizer.param_groups[0] == own | expected and optimizer.state_dict() == saved
+    rates.restore()
+    assert optimizer.param_groups[0] == own

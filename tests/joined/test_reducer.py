@@ -109,6 +109,14 @@ def test_the_default_rounds_only_while_a_slow_link_has_a_second_machine(strategy
     assert machines.bits == bits
 
 
+@pytest.mark.parametrize(("strategy", "bits"), [(None, 8), ("allreduce(codec=scaled_int4)", 4)])
+def test_muon_gets_4_bits_only_if_the_user_names_them(strategy, bits):
+    machines = Machines(strategy)
+    for _ in range(6):
+        machines.step(*[{"orthogonalizes": True}] * 2)
+    assert machines.bits == [bits] * 6
+
+
 def test_a_whole_batch_changes_nothing_for_the_machines_that_slice_another_one():
     machines = Machines()
     groups = [{"count": 2, "micro_batches": (group,), "is_whole": not group} for group in (0, 0, 1, 1)]

@@ -74,7 +74,7 @@ def test_every_kind_of_message_has_a_sentence_for_stretto_join():
     assert "agent" not in said and not foreign_options(said)
 
 
-@pytest.mark.parametrize(("shares", "factor"), [((1, 1, 1), "1.73"), ((3, 1), "1.15"), ((1,) * 9, "2.83")])
+@pytest.mark.parametrize(("shares", "factor"), [((1, 1, 1), "1.51"), ((3, 1), "1.11"), ((1,) * 9, "2.18")])
 def test_the_factor_of_the_learning_rate_is_stated(shares, factor):
     config = RunConfig(options=Options(), machines=len(shares), shares=shares)
     assert f"get {factor} times" in describe_factor(config, makes_fewer_steps=True)

@@ -22,6 +22,7 @@ from ..step.values import Contribution
 from .connection import MachineConnection
 from .early_send import EarlySend
 from .gradients import TiledGradients, parameters_of
+from .momentum import orthogonalizes
 from .overflows import Overflows
 from .work import WorkClock
 
@@ -101,6 +102,7 @@ class GradientExchange:
                 norm=0.0,
                 tiles=(tiled.tiles,),
                 is_double=tiled.is_double,
+                orthogonalizes=any(map(orthogonalizes, self._optimizers)),
                 positions=tiled.positions,
                 seconds=max(self._lap_seconds, self._clock.now() - self._lap_begun),
                 is_early=True,
@@ -181,6 +183,7 @@ class GradientExchange:
                 turns=self._count_turns(contribution),
                 tiles=(tiled.tiles,),
                 is_double=tiled.is_double,
+                orthogonalizes=any(map(orthogonalizes, self._optimizers)),
                 positions=tiled.positions,
                 norm=self._measure_norm(tiled) / scale,
                 scaler=scaler,

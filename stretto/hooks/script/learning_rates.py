@@ -1,4 +1,4 @@
-"""Gives an optimizer other learning rates for the length of one step. Between steps, the script sees its own."""
+"""Gives an optimizer other learning rates and momenta for one step. Between steps, the script sees its own."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from ..messages import Resume
 from ..shared.launcher_pipe import warn_for_all
 from ..shared.torch_internals import count_writes
+from .momentum import adapt_momentum
 
 _ADAM: Final = re.compile("adam|adadelta", re.IGNORECASE)
 
@@ -28,12 +29,18 @@ def _takes_factor(optimizer: Optimizer, group: dict[str, Any]) -> bool:
 
 
 class _Change(NamedTuple):
-    """``writes``: how often the rate in use had been changed in place before the step."""
+    """What a step has replaced in a parameter group.
+
+    Attributes:
+        writes: how often the rate in use had been changed in place before the step.
+        momentum: the script's own values of the other settings.
+    """
 
     group: dict[str, Any]
     former: Any
     used: Any
     writes: int
+    momentum: dict[str, Any]
 
 
 class LearningRates:
@@ -66,8 +73,10 @@ class LearningRates:
             for number, group in enumerate(optimizer.param_groups):
                 if (former := group.get("lr")) is not None:
                     used = self._choose(optimizer, group, given.get(number), resume)
-                    changes.append(_Change(group, former, used, _count_writes(used)))
-                    group["lr"] = used
+                    momentum = adapt_momentum(optimizer, group, resume) if self._is_plain(optimizer, group) else {}
+                    own_momentum = {key: group[key] for key in momentum}
+                    changes.append(_Change(group, former, used, _count_writes(used), own_momentum))
+                    group.update(momentum, lr=used)
             if changes and optimizer not in self._wrappers:
                 self._used[name] = changes[0].used
         own = self._find_own()
@@ -88,17 +97,21 @@ class LearningRates:
         if sets_rate is not None and optimizer not in self._wrappers:
             self.ignores_factor |= sets_rate or not _takes_factor(optimizer, group)
         factor = self._factor or (resume.factor if _takes_factor(optimizer, group) else 1)
-        return rate * factor if factor != 1 and sets_rate is False and optimizer not in self._wrappers else rate
+        return rate * factor if factor != 1 and self._is_plain(optimizer, group) else rate
+
+    def _is_plain(self, optimizer: Optimizer, group: dict[str, Any]) -> bool:
+        """Return whether a step has shown that the optimizer is no wrapper, and leaves this group's rate alone."""
+        return self._sets_rate[optimizer].get(id(group)) is False and optimizer not in self._wrappers
 
     def _find_own(self) -> dict[int, Any]:
         return {id(one.group): one.former for changes in reversed(self._changes.values()) for one in changes}
 
     def save_own(self, optimizer: Optimizer, state: dict[str, Any]) -> None:
         """Put the script's rates into a ``state_dict()`` that is taken inside a step, or after an interrupted one."""
-        own = self._find_own()
         for group, saved in zip(optimizer.param_groups, state["param_groups"], strict=False):
-            if id(group) in own:
-                saved["lr"] = own[id(group)]
+            for changes in reversed(self._changes.values()):
+                for one in (one for one in changes if one.group is group):
+                    saved.update(one.momentum, lr=one.former)
 
     def restore(self, optimizer: Optimizer | None = None) -> None:
         """The step of this optimizer has ended, or all steps."""
@@ -110,7 +123,8 @@ class LearningRates:
 
     def _undo(self, change: _Change) -> bool:
         """Return whether the step has set the rate. That value stays."""
-        group, former, used, writes = change
+        group, former, used, writes, momentum = change
+        group.update(momentum)
         if group["lr"] is used:
             group["lr"] = former
             if _count_writes(used) == writes:

@@ -89,6 +89,7 @@ class RankModel:
             arrival,
             new=new,
             names=self._find_names() if new else {},
+            tables=self._find_tables() if new else [],
             trained=self.tensors.trained,
             written=written,
             changed_buffers=self._changed_buffers.describe(optimizers) if arrival.needs_full_sync else [],
@@ -110,6 +111,12 @@ class RankModel:
     def _find_names(self) -> dict[str, str]:
         paths = {id(p): path for path, p in self._modules.name_parameters()}
         return {name: unwrapped(paths[id(p)]) for name, p in self.tensors.living.items() if id(p) in paths}
+
+    def _find_tables(self) -> list[str]:
+        self._modules.survey_buffers()
+        tables = {id(p) for one in self._modules if one.is_table for p in one.parameters.values()}
+        living = self.tensors.living.items()
+        return [name for name, p in living if id(p) in tables or (p.grad is not None and p.grad.is_sparse)]
 
     def _obey(
         self, optimizers: Sequence[Optimizer], companions: Companions, written: set[str], order: Order, memory: Tensor

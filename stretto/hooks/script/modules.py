@@ -39,6 +39,7 @@ class Contents:
         self.belongs = belongs
         self.kind = type(module).__name__
         self.is_norm = isinstance(module, NormBase)
+        self.is_table = isinstance(module, (nn.Embedding, nn.EmbeddingBag))
         self._parameters = _follow_parameters(module)
         self._buffers = own_buffers(module)
         self._unsaved = unsaved_buffer_names(module)

@@ -214,6 +214,8 @@ class _AssumedRun:
         trials: list[int] = []
         if bits is None:
             *trials, bits = self._choose_bits(gradients, computing)
+        else:
+            gradients = dataclasses.replace(gradients, orthogonalizes=False)
         if bits != LOCAL_STEPS:
             return self._all_reduce(gradients, computing, [bits], profile.steps)
         steps = min(profile.steps_left, len(trials) // gradients.turns)
@@ -227,7 +229,7 @@ class _AssumedRun:
 
     def _all_reduce(self, gradients: GradientProfile, computing: float, chosen: Sequence[int], steps: int) -> _Outcome:
         """Return the outcome of steps that use the ``chosen`` bits in equal parts."""
-        used = [max(bits, choosing.least_bits(gradients.turns)) for bits in chosen]
+        used = [max(bits, gradients.least_bits) for bits in chosen]
         step = gradients.turns * (computing + fmean(self._time_all_reduce(gradients, bits) for bits in used))
         step += self._round_delays / MIN_INTERVAL
         nbytes = gradients.turns * fmean(gradients.allowed_sizes[bits] for bits in used)

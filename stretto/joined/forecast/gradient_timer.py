@@ -69,4 +69,5 @@ class GradientTimer:
             encoding=min(self._encoding),
             decoding=min(self._decoding),
             hidden=self._hidden,
+            orthogonalizes=self._latest.orthogonalizes,
         )

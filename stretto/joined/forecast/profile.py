@@ -28,6 +28,7 @@ class GradientProfile:
         sizes: its bytes, by bits.
         encoding, decoding: the seconds of the script's device.
         hidden: the seconds of the backward pass in which buckets can travel.
+        orthogonalizes: whether an optimizer does that to the gradients, as Muon does.
     """
 
     sizes: dict[int, int]
@@ -35,10 +36,15 @@ class GradientProfile:
     encoding: float
     decoding: float
     hidden: float
+    orthogonalizes: bool = False
+
+    @property
+    def least_bits(self) -> int:
+        return choosing.least_bits(self.turns, orthogonalizes=self.orthogonalizes)
 
     @property
     def allowed_sizes(self) -> dict[int, int]:
-        return choosing.limit_rounding(self.sizes, self.turns)
+        return choosing.limit_rounding(self.sizes, self.least_bits)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import zlib
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from itertools import accumulate
 from typing import Final
 
@@ -131,7 +131,9 @@ class Model:
             if block.rows is not None:
                 rows = x[slice(*block.rows)]
                 x = own_storage(byte_view(rows)).view(rows.dtype).view(rows.shape)
-            self._parameters[block] = nn.Parameter(x)
+            # The outer step equalizes the directions of a matrix. In a table, that raises the noise of its rare rows.
+            is_flat = self.config.is_default and block.slot.tensor in self.config.tables
+            self._parameters[block] = nn.Parameter(x.view(-1) if is_flat else x)
             self._blocks[id(self._parameters[block])] = block
         self._stages += 1
 
@@ -198,7 +200,7 @@ class Model:
         config, self.skipped_rounds = found[0]
         if self._exchange.has_weights:
             return
-        self.publish(replace(self.config, strategy=config.strategy, stages=config.stages))
+        self.publish(replace(self.config, strategy=config.strategy, stages=config.stages, tables=config.tables))
         for slots in config.stages[self._stages :]:
             self._allocate(slots)
         self._parked.make_room(self._parameters.values())
@@ -254,7 +256,8 @@ class Model:
             buckets=buckets,
             outer=outer.metadata.decode(),
         )
-        return SavedRun(header, [*(shared[key] for key in self._blocks), *outer.tensors])
+        weights = (shared[key].view(_shape_of(block)) for key, block in self._blocks.items())
+        return SavedRun(header, [*weights, *outer.tensors])
 
     def _layout(self) -> tuple[list[int], list[list[int]]]:
         """Return the slot of each block, and the blocks of each bucket."""
@@ -292,7 +295,7 @@ class Model:
 
     # New slots. All machines make these calls together.
 
-    def add(self, slots: Sequence[Slot]) -> None:
+    def add(self, slots: Sequence[Slot], tables: Collection[str]) -> None:
         """Make room for new slots. :meth:`begin_exchanging` follows when all machines have their initial values.
 
         If the training has started again, slots may have their room already.
@@ -300,6 +303,8 @@ class Model:
         if self._exchange.has_weights:
             self._exchange.synchronize()
         if lacking := [slot for slot in slots if slot not in self.slots]:
+            new = {slot.tensor for slot in lacking if slot.tensor in tables}
+            self.publish(replace(self.config, tables=tuple(sorted({*self.config.tables, *new}))))
             self._allocate(lacking)
 
     @torch.no_grad()
@@ -439,6 +444,11 @@ class Model:
             return self._exchange.exchange(exchange, written)
         self._parked.copy_from(written)
         return not exchange.admits or self._exchange.exchange(exchange, [])
+
+
+def _shape_of(block: Block) -> tuple[int, ...]:
+    shape = block.slot.shape
+    return shape if block.rows is None else (block.rows[1] - block.rows[0], *shape[1:])
 
 
 def _find_drift(machines: Sequence[tuple[list[float], float, float]]) -> float:

@@ -16,6 +16,8 @@ from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Participant
 
 _RAMP_STEPS: Final = 32
+_EXPONENT: Final = 3 / 8
+"""It has had the best worst case on four and eight machines. 1/2 harms tuned rates more, and 1/4 low ones."""
 _MAX_MACHINES: Final = 8
 """More machines were not measured, and get the factor of this number."""
 _USUAL_COSINE: Final = 0.3
@@ -55,6 +57,11 @@ def default_factor(state: RunState, shares: Collection[int], max_shortening: int
     return full_factor(shares, max_shortening, ramp)
 
 
+def shortening_of(factor: float) -> float:
+    """Return how many times fewer steps the scripts make if :func:`default_factor` is ``factor``."""
+    return math.pow(factor, 1 / _EXPONENT)
+
+
 def factor_for_mean(machines: int, cosine: float) -> float:
     """Return the factor that makes the mean of local updates as long as each of them.
 
@@ -68,6 +75,10 @@ def factor_for_mean(machines: int, cosine: float) -> float:
 
 
 def full_factor(shares: Collection[int], max_shortening: int = 0, ramp: float = 1.0) -> float:
-    """Return the square root of the number of machines, which the factor reaches after the first steps."""
+    """Return the factor after the first steps.
+
+    >>> [round(full_factor([1] * machines), 2) for machines in (2, 4, 8, 16)]
+    [1.3, 1.68, 2.18, 2.18]
+    """
     machines = sum(shares) / max(shares) if shares else 1.0
-    return math.pow(min(machines, max_shortening or machines, _MAX_MACHINES), ramp / 2)
+    return math.pow(min(machines, max_shortening or machines, _MAX_MACHINES), ramp * _EXPONENT)

@@ -36,7 +36,7 @@ _MEASURED_SECONDS: Final = 5.0
 _CALLED: Final = 1
 _EXTENDED: Final = 2
 _WEIGHTS_LOST: Final = (
-    "all scripts that had the latest weights were lost at once; start the run again. With --hosts or --invite, add "
+    "all scripts that had the latest weights were lost at once; start the run again. Unless it is local, add "
     "--resume to continue from its saved state"
 )
 
@@ -277,7 +277,7 @@ class Rounds:
         weights = self._weights
         is_start = not state.round
         slots = list(new)
-        weights.add(slots)
+        weights.add(slots, {name for one in plan.participants for name in one.report.tables})
         matching = {one.machine: matching_slots(one.report, new) for one in plan.participants}
         if own is not None:
             own.script.write(map(Block, matching[own.script.machine]), initial=True)

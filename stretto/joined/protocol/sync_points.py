@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from stretto.hooks.messages import Resume
 from stretto.joined.protocol.attendance import is_current
 from stretto.joined.protocol.disk import Disk
-from stretto.joined.protocol.divisions import division_of
+from stretto.joined.protocol.divisions import division_of, sync_mode_of
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.leadership import brief
 from stretto.joined.protocol.ports import Block, Script, Weights
@@ -193,9 +193,12 @@ class SyncPoints:
         self._credit = self._credit + steps - whole
         self._has_shared_weights = False
         rates = state.rates if state.of(self.script.machine).follows_rates else {}
-        order = Resume(whole, self._global_step, rates, state.has_old_rates, state.factor)
-        self.script.briefing = brief(self.script.machine, state, self._weights.config)
-        order = division_of(self._weights.config).complete(order, state, self.script.machine)
+        config = self._weights.config
+        mode = sync_mode_of(config, state)
+        is_local = mode.is_managed and not mode.is_synchronous
+        order = Resume(whole, self._global_step, rates, state.has_old_rates, state.factor, averages_weights=is_local)
+        self.script.briefing = brief(self.script.machine, state, config)
+        order = division_of(config).complete(order, state, self.script.machine)
         self.script.resume(self._add_record(order))
 
     def _add_record(self, order: Resume) -> Resume:

@@ -119,7 +119,7 @@ class DividedEpochs:
     def complete(self, order: Resume, state: RunState, machine: int) -> Resume:
         data = ledger.order_for(state.data, machine)
         shortfall = ledger.shortfall_for(state.data, machine)
-        return dataclasses.replace(order, data=data, shortfall=shortfall)
+        return dataclasses.replace(order, data=data, shortfall=shortfall, shortening=rates.shortening_of(state.factor))
 
     def find_idle(self, plan: Plan) -> set[int]:
         return set()

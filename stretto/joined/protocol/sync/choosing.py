@@ -81,14 +81,14 @@ def count_bytes(offer: Gradients) -> dict[int, int]:
     return {bits: Precision(bits, offer.is_double).count_bytes(*all_tiles) for bits in _TOLERATED}
 
 
-def least_bits(turns: int) -> int:
-    """``turns``: the all-reduces of a step."""
-    return 8 if turns > _MAX_ROUNDINGS else LEAST_BITS
+def least_bits(turns: int, *, orthogonalizes: bool) -> int:
+    """``turns``: the all-reduces of a step. With Muon, 4 bits have raised the loss of a regression by up to a half."""
+    return 8 if turns > _MAX_ROUNDINGS or orthogonalizes else LEAST_BITS
 
 
-def limit_rounding(sizes: Mapping[int, int], turns: int) -> dict[int, int]:
-    """Return sizes by which fewer bits than are allowed save nothing."""
-    return {**sizes, LEAST_BITS: sizes[least_bits(turns)]}
+def limit_rounding(sizes: Mapping[int, int], least: int) -> dict[int, int]:
+    """Return sizes by which fewer than the ``least`` bits save nothing."""
+    return {**sizes, LEAST_BITS: sizes[least]}
 
 
 def choose(costs: AllReduceCosts, computing: float, margin: float = 1.0) -> int:

@@ -66,7 +66,7 @@ class LinkMonitor:
         self._gradients.note_link(state.delay, costs.rate)
         left = _count_all_reduces_left(state)
         bits = choosing.limit_to_worthwhile(EXACT, choosing.choose_first(costs), costs, left)
-        state = apply(state, _choose(bits, costs))
+        state = apply(state, _choose(max(bits, self._find_least_bits(offers, 1)), costs))
         computing = max(offer.seconds for offer in offers.values())
         if choosing.is_hopeless(costs, computing) and is_worth_another_model(costs.seconds(LEAST_BITS), left):
             return apply(state, _blame_link(costs, computing))
@@ -83,13 +83,17 @@ class LinkMonitor:
         timing = Timing(last.waited + state.delay, {machine: x.seconds for machine, x in offers.items()}, last.hidden)
         state = apply(state, events.AllReduceTimed(timing))
         own = state.all_reduce
-        sizes = choosing.limit_rounding(own.sizes, own.turns)
+        sizes = choosing.limit_rounding(own.sizes, self._find_least_bits(offers, own.turns))
         costs, computing = choosing.estimate(own.timings[-choosing.FEW_TIMINGS :], own.bits, sizes, state.delay)
         bits = self._options().gradient_bits or _review_bits(state, sizes)
         if bits == LOCAL_STEPS:
             return apply(state, _choose(own.bits, costs), _blame_link(costs, computing))
         turns = max(own.turns, *(offer.turn + 1 for offer in offers.values()))
-        return apply(state, _choose(max(bits, choosing.least_bits(turns)), costs))
+        return apply(state, _choose(max(bits, self._find_least_bits(offers, turns)), costs))
+
+    def _find_least_bits(self, offers: Offers, turns: int) -> int:
+        orthogonalizes = any(offer.orthogonalizes for offer in offers.values())
+        return choosing.least_bits(turns, orthogonalizes=orthogonalizes and self._options().gradient_bits is None)
 
     def look_for_recovery(self, state: RunState, participants: Sequence[Participant]) -> RunState:
         """Before a round of local steps, probe the link if that is due."""
