@@ -45,6 +45,7 @@ def join(monkeypatch, tmp_path, capfd):
     monkeypatch.setattr("stretto.launch.process_groups.CleanupProcess.start", start)
     monkeypatch.setattr(command, "subprocess", SimpleNamespace(Popen=forked.ForkedPopen))
     monkeypatch.setattr("torch._dynamo.eval_frame.cached_backends", {})  # (an earlier test may have compiled)
+    monkeypatch.setattr("torch._dynamo.convert_frame.FRAME_COUNTER", 0)
     monkeypatch.setenv("FORKED", "1")
     monkeypatch.setenv("LAUNCHER", str(os.getpid()))
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")

@@ -88,7 +88,7 @@ def test_the_run_outlives_the_only_machine_that_has_edited_weights(strike):
 
 @pytest.mark.parametrize("kind", ["kill", "crash", "cut"])
 def test_the_run_outlives_the_machine_that_sends_new_tensors(strike, kind):
-    strike("add", 0, kind, lambda slots: len(slots) == 1)
+    strike("add", 0, kind, lambda slots, _: len(slots) == 1)
     assert ends_after_fault(run(THREE, Fault(2.0, "crash", (2,)), twist="unfreeze", is_exact=False))
 
 

@@ -306,4 +306,4 @@ def test_a_run_stops_if_it_loses_all_scripts_that_have_weights_which_no_machine_
 
     monkeypatch.setattr(ToyScript, "write", write)
     cluster = run(sharing(2, steps=90), Fault(9.0, "crash", (1,)))
-    assert all("start the run again with --resume" in str(machine.error) for machine in cluster.machines.values())
+    assert all("add --resume to continue" in str(machine.error) for machine in cluster.machines.values())
