@@ -14,7 +14,7 @@ from stretto.joined.protocol.run_state import RunConfig, RunState
 def test_the_factor_ramps_up_with_the_machines_that_contribute():
     rounds = (2, [1] * 4), (16, [1] * 4), (32, [1] * 4), (48, [1]), (64, [1] * 64), (64, [4, 1])
     found = [default_factor(RunState(steps=steps), shares) for steps, shares in rounds]
-    assert 1 < found[0] < found[1] < found[2] and [*map(shortening_of, found[2:])] == pytest.approx([4, 1, 8, 1.25])
+    assert 1 < found[0] < found[1] < found[2] and [*map(shortening_of, found[2:])] == [4, 1, 8, 1]
 
 
 def test_machines_that_cannot_shorten_an_epoch_do_not_raise_the_factor():
@@ -97,6 +97,7 @@ def test_an_optimizer_inside_a_wrapper_gets_the_factor_once_and_only_in_its_step
         ("Muon", {}, False, Resume(1, shortening=4), {"momentum": 0.95**4}),
         ("SGD", {"momentum": 0.9}, False, Resume(1, shortening=4), {}),
         ("SparseAdam", {}, True, Resume(1, averages_weights=True), {"betas": (0, 0.999)}),
+        ("SGD", {"momentum": 0.9, "use_muon": True}, False, Resume(1, shortening=4), {}),
         ("SparseAdam", {}, True, Resume(1), {}),
     ],
 )

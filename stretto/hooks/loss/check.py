@@ -156,10 +156,10 @@ class LossCheck:
                 self._watcher.trace.end_batch()
         self._turn = 0
 
-    def on_step(self, has_gradients: Callable[[], bool] = bool) -> None:
+    def on_step(self) -> None:
         if self._is_paused:
             return
-        self._skips.on_step(has_gradients)
+        self._skips.on_step()
         if self._batches.thread != self._thread:  # (it reads ahead, so its batches do not tell the turns)
             self._turn = 0
         if self._steps_left and self._batches.thread is not None:

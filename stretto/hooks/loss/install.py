@@ -29,6 +29,6 @@ def install_check(rank: Rank, data: RankData, settings: Settings, say: Callable[
 
     replace(torch.autograd, "backward", never_compiled(backward))
     data.watch_batches(check.on_batch)
-    rank.add_step_callback(lambda: check.on_step(lambda: rank.gradients.has_gradients))
+    rank.add_step_callback(check.on_step)
     os.register_at_fork(after_in_child=check.after_fork)
     return check

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final
 
 from ..data.passes import Pass
@@ -13,20 +12,22 @@ _PATIENCE: Final = 5
 
 
 class SkippedSlices:
-    """Counts the slices until the first one has a backward pass, or a step with gradients."""
+    """Counts the slices until the first one has a backward pass, or a step if the script makes no such passes."""
 
     def __init__(self) -> None:
         self._drawn = 0
         self._passes: dict[object, Pass] = {}  # That of the first slice of each source.
         self._has_slice = False
+        self._calls_backward = False
         self.has_trained = False
 
     def on_backward(self, batch: Batch) -> None:
+        self._calls_backward = True
         self.has_trained |= batch.sliced is not None
 
-    def on_step(self, has_gradients: Callable[[], bool]) -> None:
+    def on_step(self) -> None:
         """A script that gets its gradients from ``autograd.grad()`` makes no backward pass."""
-        self.has_trained = self.has_trained or (self._has_slice and has_gradients())
+        self.has_trained |= self._has_slice and not self._calls_backward
 
     def on_batch(self, current: Pass, batch: Batch, micro_batches: int) -> None:
         self._has_slice = batch.sliced is not None

@@ -73,7 +73,8 @@ class LearningRates:
             for number, group in enumerate(optimizer.param_groups):
                 if (former := group.get("lr")) is not None:
                     used = self._choose(optimizer, group, given.get(number), resume)
-                    momentum = adapt_momentum(optimizer, group, resume) if self._is_plain(optimizer, group) else {}
+                    is_adapted = self._factor is None and self._is_plain(optimizer, group)
+                    momentum = adapt_momentum(optimizer, group, resume) if is_adapted else {}
                     own_momentum = {key: group[key] for key in momentum}
                     changes.append(_Change(group, former, used, _count_writes(used), own_momentum))
                     group.update(momentum, lr=used)

@@ -27,13 +27,14 @@ def adapt_momentum(optimizer: Optimizer, group: dict[str, Any], resume: Resume) 
     """
     if resume.shortening == 1 and not resume.averages_weights:
         return {}
-    is_adam = "adam" in type(optimizer).__name__.lower() and "train_mode" not in group and "d" not in group
+    name = type(optimizer).__name__.lower()
+    is_adam = "adam" in name and "train_mode" not in group and "d" not in group
     if is_adam and "betas" in group and not group.get("use_muon"):
         first, *others = group["betas"]
         # The momentum of a sparse row moves only when this machine uses the row, which may be many exchanges later.
         first = 0 * first if _is_sparse(group) else first**resume.shortening
         return {"betas": (first, *others)}
-    if "momentum" in group and group.get("use_muon", True) and orthogonalizes(optimizer):
+    if "momentum" in group and group.get("use_muon", True) and orthogonalizes(optimizer) and "sgd" not in name:
         return {"momentum": group["momentum"] ** resume.shortening}
     return {}
 

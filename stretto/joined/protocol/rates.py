@@ -57,9 +57,12 @@ def default_factor(state: RunState, shares: Collection[int], max_shortening: int
     return full_factor(shares, max_shortening, ramp)
 
 
-def shortening_of(factor: float) -> float:
-    """Return how many times fewer steps the scripts make if :func:`default_factor` is ``factor``."""
-    return math.pow(factor, 1 / _EXPONENT)
+def shortening_of(factor: float) -> int:
+    """Return how many times fewer steps the scripts make if :func:`default_factor` is ``factor``.
+
+    It is rounded, since a compiled optimizer is compiled again for each new momentum.
+    """
+    return round(math.pow(factor, 1 / _EXPONENT))
 
 
 def factor_for_mean(machines: int, cosine: float) -> float:

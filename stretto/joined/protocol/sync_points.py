@@ -195,7 +195,8 @@ class SyncPoints:
         rates = state.rates if state.of(self.script.machine).follows_rates else {}
         config = self._weights.config
         mode = sync_mode_of(config, state)
-        is_local = mode.is_managed and not mode.is_synchronous
+        is_alone = sum(own.round >= state.round - 1 for own in state.replicas.values()) == 1
+        is_local = mode.is_managed and not mode.is_synchronous and not is_alone
         order = Resume(whole, self._global_step, rates, state.has_old_rates, state.factor, averages_weights=is_local)
         self.script.briefing = brief(self.script.machine, state, config)
         order = division_of(config).complete(order, state, self.script.machine)
