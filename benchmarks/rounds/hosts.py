@@ -24,7 +24,7 @@ def join(lab: Laboratory, arguments: Sequence[Sequence[str]], watch: Callable[[]
         def start(host: int, *words: str) -> subprocess.Popen[Any]:
             (own := Path(folder, str(host))).mkdir()
             environ = os.environ | {"OMP_NUM_THREADS": "1", "XDG_STATE_HOME": str(own / "state")}
-            command = [sys.executable, "-m", "stretto", "join", *words, *arguments[host]]
+            command = [sys.executable, "-m", "stretto", "join", "--all-output", *words, *arguments[host]]
             with own.with_suffix(".log").open("w") as out:
                 return lab.start(host, command, cwd=own, env=environ, stdout=out, stderr=out)
 

@@ -86,7 +86,10 @@ class _Commands(click.Group):
 @click.group(cls=_Commands, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110})
 @click.version_option(package_name="stretto", prog_name="stretto")
 def stretto() -> None:
-    """Distributed PyTorch training on many ordinary machines.
+    """Fault-tolerant data-parallel training for unchanged PyTorch scripts, on spot machines and slow networks.
+
+    \b
+    stretto join --hosts a,b,c -- python train.py
 
     An agent is one training process, or a group of processes that hold one model together.
     """

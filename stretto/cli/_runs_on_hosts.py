@@ -48,7 +48,7 @@ def all_output_option(command: _Command) -> _Command:
     return click.option(
         "--all-output",
         is_flag=True,
-        help="Show every line of every joined machine, and the details of losses and returns. [default: the leader's "
+        help="Show every line of every joined machine, and all details of the run. [default: the leader's "
         "output, and the errors of the others; with an invitation, this machine's output]",
     )(command)
 
@@ -112,7 +112,7 @@ def follow(
             run,
             ssh,
             lambda: attach(run, display, ssh, is_new=is_new, advise=describe_resuming),
-            lambda text: show(f"stretto: {text}", True),
+            display.say,
         )
 
 

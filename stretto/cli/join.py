@@ -32,6 +32,7 @@ from stretto.joined.launch import BACKUP_LIMIT, Launch
 from stretto.joined.launcher import (
     check_options,
     check_unchanged,
+    launch_of,
     make_job,
     mention_unfinished,
     resuming,
@@ -91,7 +92,9 @@ class _CommandAfterDashes(click.Command):
     "--machines", type=_MACHINES, metavar="N", help="Begin a run of N machines here, and print the line for the others."
 )
 @click.option("--hosts", metavar="A,B,C", help="Run the command on these hosts over ssh.")
-@click.option("--local", type=_MACHINES, metavar="N", help="Run N copies of the command on this machine, to try it.")
+@click.option(
+    "--local", type=_MACHINES, metavar="N", help="Run N copies of the command on this machine, which divide its GPUs."
+)
 @click.option(
     "--divide",
     type=click.Choice(["auto", "steps", "epochs"]),
@@ -445,10 +448,6 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
         send_backup(planned)
         RunFolder(former.name, None).save(former)  # (only now it is certain that a lost run has a successor)
     mention_old_backups(but=needed)
-    say(describe_plan(launch, is_attached=not given["detach"]))
-    unfinished.mention_resuming(launch)
-    if (tie := launcher.describe_tie(planned, is_attached=not given["detach"])) is not None:
-        say(tie)
     return _follow(replace(planned, launcher_files=checksums_of_command(launch.command)), given, is_new=True)
 
 
@@ -495,13 +494,21 @@ def _return_to(run: Run, launch: Launch, given: dict[str, Any]) -> int:
     return _follow(run, given, is_new=False)
 
 
+def _describe_risk(run: Run, *, is_attached: bool) -> str:
+    plan = describe_plan(launch_of(run), is_attached=is_attached)
+    tie = launcher.describe_tie(run, is_attached=is_attached)
+    return plan if tie is None else f"{plan}; {tie}"
+
+
 def _follow(run: Run, given: dict[str, Any], *, is_new: bool) -> int:
     if given["detach"]:
         launcher.start_detached(run, given["ssh"])
         say(f"{run.name} is running; see stretto status, logs, attach and stop")
+        say(_describe_risk(run, is_attached=False))
         collecting.mention_unfetched(run)
         return 0
-    say(f"{run.name} is starting. Ctrl-C stops it; closing this terminal does not")
+    risk = _describe_risk(run, is_attached=True)
+    say(f"{run.name} is starting; Ctrl-C stops it, but closing this terminal does not. {risk[0].upper()}{risk[1:]}")
     code = _runs_on_hosts.follow(run, _make_display(given), given["ssh"], is_new=is_new)
     on_hosts.finish(run.name, given["ssh"], given["fetch_to"])
     return code

@@ -228,7 +228,7 @@ class JoinedLate(UserMessage, frozen=True):
 
 
 class Detail(UserMessage, frozen=True):
-    """A stage of a machine's loss or return."""
+    """A fact that asks nothing of the user, such as a stage of a machine's return. ``--all-output`` shows it."""
 
     text: str
 

@@ -10,6 +10,7 @@ import threading
 from contextlib import suppress
 from typing import Final, Self
 
+from stretto.core.user_messages import Detail
 from stretto.launch.output import kind_of
 from stretto.launch.process_poller import LineHandler
 
@@ -35,7 +36,7 @@ class Display:
     """The terminal of a run, for any threads. As a context manager, it erases the last line at its end.
 
     Attributes:
-        is_brief: whether it leaves out what joined machines repeat, and the details of their losses and returns.
+        is_brief: whether it leaves out what joined machines repeat, and all details.
     """
 
     def __init__(self, show: LineHandler, *, is_brief: bool = False) -> None:
@@ -56,6 +57,10 @@ class Display:
     def show(self, line: str, is_error: bool) -> None:
         """Show a line of a process on this machine, or leave it out."""
         self.show_kind(kind_of(line, is_error), line)
+
+    def say(self, message: Detail | str) -> None:
+        """Show a line of the launcher itself."""
+        self.show_kind("quiet-err" if isinstance(message, Detail) else "err", f"stretto: {message}")
 
     def show_kind(self, kind: str, line: str) -> None:
         """Show a line of a kind that :class:`~stretto.launch.hosts.run_folder.Line` lists, or leave it out."""

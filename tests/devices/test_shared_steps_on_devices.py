@@ -46,7 +46,7 @@ def train(kind, machine):
 
 def run(folder, kind, *options, stretto=("-m", "stretto")):
     environ = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1]), "GLOO_SOCKET_IFNAME": "lo"}
-    join = [*stretto, "join", "--local=2", *options, "--", sys.executable] if options else []
+    join = [*stretto, "join", "--local=2", "--all-output", *options, "--", sys.executable] if options else []
     ranks = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2", __file__]
     words = [sys.executable, *join, *ranks, kind, "{machine}" if options else "alone"]
     done = subprocess.run(words, cwd=folder, env=environ, stderr=subprocess.PIPE, text=True, check=False)

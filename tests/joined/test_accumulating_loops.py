@@ -117,7 +117,7 @@ def test_a_scheduler_that_follows_the_training_loss_gets_one_value_and_withdraws
 @pytest.mark.proof
 def test_data_workers_part_their_random_numbers_once_they_load_slices(join):
     ended = join("sliced_workers", *EXACT, file=FILE)
-    assert "counts only this machine's samples" in ended.said and "unless the loop decides by" in ended.said
+    assert "sees only its own slices" in ended.said and "unless the loop decides by" in ended.said
     first, second = (ended.saved(machine)["printed"] for machine in (0, 1))
     assert first[:2] == second[:2] and set(first[6:]).isdisjoint(second)
 

@@ -26,7 +26,7 @@ class Laptop:
         self.outage = outage
         self.now = 0.0
         self.said = []
-        self.keeper = BackupKeeper("here", limit, self.said.append, lambda: self.now)
+        self.keeper = BackupKeeper("here", limit, lambda x: self.said.append(str(x)), lambda: self.now)
         self.arrivals = []
         self.stored = set()
 

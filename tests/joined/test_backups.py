@@ -48,7 +48,7 @@ class Leader:
         self.store = BackupStore.in_bucket(url, RUN)
         self.division = "steps"
         self.now, self.said = 0.0, []
-        self.keeper = BackupKeeper("there", 0.001, self.said.append, lambda: self.now)
+        self.keeper = BackupKeeper("there", 0.001, lambda x: self.said.append(str(x)), lambda: self.now)
 
     def save(self, step, *, needed=None, size=5000, best="", recorded=None, strategy="steps"):
         (folder := Path(f"out/checkpoint-{step}")).mkdir(parents=True)

@@ -71,7 +71,7 @@ def test_a_loop_that_decides_by_its_slices_is_told_so_and_gets_no_claim(run, wha
 def test_slices_keep_the_weights_of_the_script_alone(run, loop, arguments):
     ended = run(loop, **arguments)
     words = [sys.executable, SCRIPTS, loop, "alone", *(f"{name}={value!r}" for name, value in arguments.items())]
-    assert forked.ForkedPopen(words).wait() == 0 and "by slicing" in ended.said and CLAIM in ended.said
+    assert forked.ForkedPopen(words).wait() == 0 and "slice each batch" in ended.said and CLAIM in ended.said
     torch.testing.assert_close(ended.saved(0), ended.saved("alone"))
 
 

@@ -138,7 +138,9 @@ def test_the_forecast_names_the_division_that_the_run_chooses(plan, join, seed):
     rows = plan(str(seed), "0", "failure=''", options=["--steps=100"], file=generated_scripts.__file__)["forecasts"]
     division = next(row["division"] for row in rows if row["machines"] == machines)
     said = join(str(seed), file=generated_scripts.__file__, machines=machines, failure="").said
-    assert {"batches": "share the micro-batches", "slices": "by slicing"}.get(division, "divide each epoch") in said
+    assert {"batches": "share the micro-batches", "slices": "slice each batch"}.get(
+        division, "divide each epoch"
+    ) in said
 
 
 @pytest.mark.parametrize(

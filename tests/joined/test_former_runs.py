@@ -247,7 +247,7 @@ def test_a_resume_names_the_lost_run_when_nothing_is_left_of_the_new_one(join, m
 
 
 def test_the_backup_that_a_finished_run_leaves_in_its_bucket_is_not_called_unfinished(join, tmp_path):
-    assert "if all machines are lost" in join(line := f"--machines=2 --backup=file://{tmp_path}/bucket -- sh")
+    assert "a backup for --resume in" in join(line := f"--machines=2 --backup=file://{tmp_path}/bucket -- sh")
     back_up(20)
     BucketUpkeep(launch_of(known_runs()[0]), "run-0").close(is_finished=True)
     shutil.rmtree("state")

@@ -92,7 +92,7 @@ def test_a_training_is_that_of_the_script_alone_or_says_what_differs(compare, se
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_loop_without_accumulation_keeps_its_training_by_default(compare, seed):
     both = compare("--divide=auto", seed=seed, **generated_scripts.draw_sliced(seed))
-    assert "by slicing" in both.said and "may change this training" not in both.said
+    assert "slice each batch" in both.said and "may change this training" not in both.said
     if both.training.failure and both.training.loop == "lightning" and WARNING in both.said:  # Steps lack a slice.
         assert CLAIM not in both.said
         if both.training.precision != "scaled":  # (that slice may be the one that overflows)

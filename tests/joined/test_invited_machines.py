@@ -66,10 +66,10 @@ def ask(capfd):
 @pytest.mark.usefixtures("hangups")
 def test_machines_meet_by_an_invitation_in_advance_and_outlive_their_terminals(join, ask, tmp_path):
     invitation = ask("invite", "--machines=3", f"--address=127.0.0.1:{free_port()}")
-    first, said = join(invitation, "--machine=0", until="the first machine")
+    first, _ = join(invitation, "--machine=0", until="the first machine")
     assert "does not accept this invitation" in ask("join", invitation[:-3], *COMMAND)
     second, _ = join(invitation, until="has joined")
-    wait_until(lambda: "has arrived (2 of 3 machines)" in said.read_text())
+    wait_until(lambda: {one.read_note("bar") for one in folders()} == {"2 of 3 machines have arrived"})
     first.send_signal(signal.SIGHUP)
     assert first.wait(60) == 129
     ask("status", "--json=status.json")

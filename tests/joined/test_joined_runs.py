@@ -57,6 +57,7 @@ def join(monkeypatch, tmp_path, capfd):
             main(["join", f"--local={machines}", *["--all-output"] * shows_all, *options, "--", *words])
         said = capfd.readouterr().err
         print(said)
+        assert "matches single-machine" not in said or "the model is that of one machine" in said or not shows_all
         return Ended(ending.value.code, said)
 
     return run
@@ -107,7 +108,7 @@ def test_all_machines_save_one_model_after_the_named_last_step(join, strategy):
 
 def test_the_event_log_has_the_training_of_the_scripts(join, monkeypatch, tmp_path):
     monkeypatch.setenv("STRETTO_TRACE", str(log := tmp_path / "events.jsonl"))
-    assert join("tally", EXACT, "--lr-factor=2").said.count("each epoch of loader 1") == 1
+    assert join("tally", EXACT, "--lr-factor=2").said.count("They divide loader 1") == 1
     run = Run("")
     assert all(map(run.add_line, log.read_bytes().splitlines()))
     now = run.snapshot().joined.now

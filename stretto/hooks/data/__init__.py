@@ -1,4 +1,4 @@
-"""Divides the training data of an unchanged script among machines. docs/details/joined-data.md has the rules.
+"""Divides the training data of an unchanged script among machines. docs/design.md has the rules.
 
 Every machine computes the same order of the samples and takes its shard, so the machines need not communicate.
 Names are imported on first use, so that the command line checks ``--data`` without loading torch.

@@ -1,4 +1,4 @@
-"""Records what a script reads, and packs that into pieces. ``docs/details/joined-runs.md`` has their format.
+"""Records what a script reads, and packs that into pieces. ``docs/compatibility.md`` has their format.
 
 An *interval* is all that the script does between two updates, or with divided epochs between two epochs. Its reads are
 listed by their kind, so that an unexpected one does not displace all others.

@@ -52,6 +52,11 @@ class Recipe(Message):
     checkpoint: Literal["", "whole", "divided"] = ""
 
     @property
+    def slices_batch_norm(self) -> bool:
+        """Only batch norm needs several samples in a slice."""
+        return 1 < self.slices < self.batch_size
+
+    @property
     def resumes_whole_epochs(self) -> bool:
         """Whether shorter epochs would change where the training continues."""
         return self.checkpoint == "whole" and not self.last_step

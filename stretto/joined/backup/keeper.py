@@ -9,6 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from stretto.core.user_messages import Detail
 from stretto.joined.backup.pacing import MAX_AGE, Pacing
 from stretto.joined.backup.store import Backup, BackupStore, ReadFile
 from stretto.joined.files.output_files import megabytes
@@ -32,7 +33,7 @@ class BackupKeeper:
     """
 
     def __init__(
-        self, where: str, limit: float, say: Callable[[str], None], now: Callable[[], float] = time.monotonic
+        self, where: str, limit: float, say: Callable[[Detail | str], None], now: Callable[[], float] = time.monotonic
     ) -> None:
         self._where = where
         self._limit = limit
@@ -45,6 +46,8 @@ class BackupKeeper:
         self._announced = 0
         self._obstacle = ""
         self._told_at = -math.inf
+        self._has_warned = False
+        """Whether the user was told that work is at risk, and not yet that it is safe again."""
         self._said: set[str] = set()
         self._failures = 0
         self._sent = 0
@@ -55,7 +58,7 @@ class BackupKeeper:
         now = self._now()
         if now - max(self._safe_at, self._warned_at) > MAX_AGE:
             self._warned_at = now
-            self._told_at = -math.inf
+            self._has_warned = True
             obstacle = self._obstacle or "no later state has arrived; see stretto status"
             self._say(f"the work of the last {minutes(now - self._safe_at)} is only on the hosts: {obstacle}")
 
@@ -69,7 +72,7 @@ class BackupKeeper:
         if is_last:
             self._say(f"the last backup has failed ({reason})")
         elif self._failures == _SILENT_FAILURES + 1:
-            self._told_at = -math.inf
+            self._has_warned = True
             self._say(
                 f"the backup fails, so new work is only on the hosts ({reason}). The run trains on and tries again"
             )
@@ -105,10 +108,11 @@ class BackupKeeper:
             least, greatest = self.pacing.intervals(size)
             interval = f"{least:.0f} seconds" if least < 60 else minutes(least)
             later = f", and up to {minutes(greatest)} in a long run" if greatest > least + 60 else ""
-            self._say(
+            text = (
                 f"the next backup takes {megabytes(size)}. If the link keeps up, expect about {interval} between "
                 f"backups{later}; --backup-limit allows {self._limit:g} GB an hour"
             )
+            self._say(text if least > MAX_AGE else Detail(text))
 
     def _can_afford(self, backup: Backup, size: int, *, is_last: bool) -> bool:
         wait = self.pacing.time_to_afford(backup, is_last=is_last)
@@ -117,6 +121,7 @@ class BackupKeeper:
             self._obstacle = f"the next backup takes {megabytes(size)}, and {limit}"
             self.pacing.pause(wait)
             if is_last or backup.number == 1 or wait > MAX_AGE:
+                self._has_warned = True
                 fate = "is left out" if is_last else f"waits for {minutes(wait)}"
                 self._say(
                     f"the next backup takes {megabytes(size)}, so it {fate}, and new work is only on the hosts. {limit}"
@@ -151,9 +156,11 @@ class BackupKeeper:
         self._obstacle = f"--backup-limit allows {self._limit:g} GB an hour" if wait > 0 else ""
 
     def _tell(self, backup: Backup, *, is_last: bool) -> None:
-        if not is_last and self._now() - self._told_at >= _QUIET_SECONDS:
+        if not is_last and (self._has_warned or self._now() - self._told_at >= _QUIET_SECONDS):
+            text = describe_backup(backup, self._where)
+            self._say(text if self._has_warned else Detail(text))
             self._told_at = self._now()
-            self._say(describe_backup(backup, self._where))
+            self._has_warned = False
         for gap in (gap for gap in backup.gaps if gap not in self._said and len(self._said) < _MAX_GAPS):
             self._said.add(gap)
             self._say(f"the backup is partial: {gap}")

@@ -35,16 +35,15 @@ class Safety(NamedTuple):
 
 
 def describe_plan(launch: Launch, *, is_attached: bool) -> str:
-    """Return one of the first lines."""
-    traffic = f"with up to {launch.backup_limit:g} GB of traffic an hour"
+    """Return where the work will be safe."""
     if launch.backup == OFF:
         return "the work is only on the hosts, since --backup is off"
     if launch.bucket:
-        return f"the leader keeps a backup in {redact(launch.bucket)}, {traffic}"
+        return f"the leader keeps a backup for --resume in {redact(launch.bucket)}, which stays until you delete it"
     if launch.is_invited:
-        return "the work is only on the machines of the run; --backup URL keeps it in a bucket too"
+        return "the work is only on the machines of the run (--backup URL keeps it in a bucket too)"
     if is_attached:
-        return f"this machine keeps a backup while it is attached, {traffic}; see --backup"
+        return f"this machine keeps a backup while it is attached, with up to {launch.backup_limit:g} GB an hour"
     return "new work is only on the hosts; stretto attach keeps a backup here, and --backup URL one in a bucket"
 
 

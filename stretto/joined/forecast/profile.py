@@ -86,9 +86,7 @@ class ScriptProfile:
 
     @property
     def has_batch_norm(self) -> bool:
-        """Only batch norm needs several samples in a slice."""
-        recipe = self.last.data.recipe
-        return 1 < recipe.slices < recipe.batch_size or self.last.deviation == because(Cause.SLICED_BATCH_NORM)
+        return self.last.data.recipe.slices_batch_norm or self.last.deviation == because(Cause.SLICED_BATCH_NORM)
 
     @property
     def deviation(self) -> Reason | None:

@@ -57,6 +57,13 @@ def _list_cells(row: RunEstimate) -> tuple[str, ...]:
     )
 
 
+def _warn_of_local_steps(profile: ScriptProfile, rows: Sequence[RunEstimate]) -> Iterator[str]:
+    if local := [row for row in rows if row.seconds is not None and not row.bits]:
+        can_share = any(profile.division_on(row.machines).allows_all_reduce for row in local)
+        remedy = " --strategy allreduce avoids them." if can_share and profile.gradients else ""
+        yield f"With local steps, a training may end worse, above all a short one at a tuned rate.{remedy}"
+
+
 def list_caveats(profile: ScriptProfile, rows: Sequence[RunEstimate]) -> Iterator[str]:
     yield "Not measured: the script's start, evaluation and saving. Machines are like this one, and reach each other."
     divisions = [profile.division_named(row.division) for row in rows if not (row.is_refused or row.divides_nothing)]
@@ -66,6 +73,7 @@ def list_caveats(profile: ScriptProfile, rows: Sequence[RunEstimate]) -> Iterato
         yield "Not measured, where the speedup has <: a smaller batch. On a GPU, it may take almost as long."
     if profile.timed_division.has_shards and profile.reason:
         yield f"The steps cannot be shared, since {explain(profile.reason)}."
+    yield from _warn_of_local_steps(profile, rows)
     if any(division.shrinks_batches for division in divisions) and profile.has_batch_norm:
         yield "With slices, batch norm sees only a part of each batch, as under DDP."
     if any(division.has_shards for division in divisions) and not recipe.steps:

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from stretto.core.user_messages import Detail
 from stretto.errors import DataError, StrettoError
 from stretto.joined.backup.keeper import BackupKeeper
 from stretto.joined.backup.reporting import AT_HOME, describe_safety, find_at_home
@@ -32,7 +33,9 @@ _SPARE_BYTES: Final = 500_000_000
 _DETACHED: Final = (128 + signal.SIGHUP, 128 + signal.SIGQUIT)
 
 
-def follow_with_backup(run: Run, command: str | None, follow: Callable[[], int], show: Callable[[str], None]) -> int:
+def follow_with_backup(
+    run: Run, command: str | None, follow: Callable[[], int], show: Callable[[Detail | str], None]
+) -> int:
     """Return ``follow()``, which is the exit code of an attached launcher. ``command`` is the ssh command."""
     if not (run.job.command and launch_of(run).has_backup_at_home):
         return follow()
@@ -49,7 +52,7 @@ def follow_with_backup(run: Run, command: str | None, follow: Callable[[], int],
 class _BackupFetcher:
     """Works in a thread. Of several terminals that follow a run, only one does."""
 
-    def __init__(self, hosts: Hosts, show: Callable[[str], None]) -> None:
+    def __init__(self, hosts: Hosts, show: Callable[[Detail | str], None]) -> None:
         self._hosts = hosts
         self._show = show
         self._launch = launch_of(hosts.run)
@@ -89,7 +92,7 @@ class _BackupFetcher:
             self._hosts.interrupt()
             self._thread.join(_POLL_SECONDS)
 
-    def _say(self, text: str) -> None:
+    def _say(self, text: Detail | str) -> None:
         if not self._is_closed:
             with suppress(OSError):  # (a closed terminal)
                 self._show(text)

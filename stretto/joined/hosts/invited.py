@@ -288,8 +288,6 @@ def _find_run(invitation: Invitation, *, waits: bool) -> tuple[str, Admission] |
 def _begin(request: Request, launch: Launch, resumed: Run | None = None) -> _Place:
     launch = replace(launch, is_home=True)
     _check_output(launch, 0, launch.resumes)
-    say(describe_plan(launch, is_attached=True))
-    unfinished.mention_resuming(launch)
     job = make_job(launch, request.options)
     given = request.invitation
     named = tuple(given.addresses.split(",")) if given else ()
@@ -415,15 +413,16 @@ def _run(place: _Place, claims: ExitStack, display: Display, *, invites: bool) -
         folder.write_note("identity", place.host.identity, lasts=True)
         folder.save(run)
         claims.callback(folder.start_supervisor(lock).poll)
+    plan = describe_plan(launch_of(run), is_attached=True)
     if place.index == 0 and not invites:  # (the user has the secret, and a scheduler may keep this output)
-        say(f"this is the first machine of {run.name}; stretto invite prints the line for the others")
+        say(f"{plan}. This is the first machine of {run.name}; stretto invite prints the line for the others")
     elif place.index == 0:
         others = "the other machine" if run.size == 2 else f"each of the other {run.size - 1} machines"
         use = (
-            "other machines return or join with this"
+            "Other machines return or join with this secret line"
             if run.has_begun
-            else f"the training begins when this runs on {others}"
+            else f"The training begins when this secret line runs on {others}"
         )
-        say(f"{use}. The line contains the secret of the run:")
+        say(f"{plan}. {use}:")
         print_line(f"\n    {invitation_line(run)}\n", False)
     return _follow(folder, offset, display)

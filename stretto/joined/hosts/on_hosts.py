@@ -103,9 +103,9 @@ def finish(name: str, command: str | None, destination: Path | None = None) -> b
         DataError: the result has not come.
     """
     run = next((run for run in known_runs() if run.name == name and run.job.command), None)
-    if run is None or not collecting.collect(run, command, destination):
+    if run is None or not collecting.collect(run, command, destination, is_last=True):
         return False
-    collecting.mention_release(run)
+    collecting.mention_open_runs(run)
     return True
 
 

@@ -122,12 +122,6 @@ def describe_resuming(run: Run) -> str:
     )
 
 
-def mention_resuming(launch: Launch) -> None:
-    """Say in advance how a run continues from its bucket, since no terminal may be left when its machines are lost."""
-    if launch.bucket:
-        say(f"if all machines are lost, repeat the command on new ones with --resume {_spell_bucket(launch)}")
-
-
 def _competes(work: _Work, last: Run, launch: Launch) -> bool:
     """If the last run is itself a resumed one, the user has chosen it over the runs before it."""
     is_passed_over = bool(last.job.resumes) and work.run < last.name

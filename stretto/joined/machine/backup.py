@@ -85,7 +85,7 @@ class MachineBackup:
         self.identity = ""
         self._environ = _load_credentials(launch)
         self._where = f"in {redact(launch.bucket)}"
-        self._keeper = BackupKeeper(self._where, launch.backup_limit, logger.info)
+        self._keeper = BackupKeeper(self._where, launch.backup_limit, report)
         self._upkeep = BucketUpkeep(launch, place.name)
         self._threads = [threading.Thread(target=self._show_steps, name="stretto steps", daemon=True)]
         if launch.bucket:

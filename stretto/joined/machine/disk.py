@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from stretto.core.logging import logger
 from stretto.core.redaction import redact
+from stretto.core.user_messages import Detail, report
 from stretto.errors import DataError, UsageError
 from stretto.hooks.leader_messages import TrainingHistory
 from stretto.hooks.shared.checkpoints import list_whole, step_of
@@ -107,9 +108,9 @@ class ThisDisk(Disk):
             self._backup.close(saves=not self._kept_as)
         self._host.keep_first_start()
 
-    def _say(self, text: str) -> None:
+    def _say(self, text: Detail | str) -> None:
         if self._host.speaks_for_all or self._group.labels[0] == self._group.label:
-            logger.info(text)
+            report(text)
 
     # The saved run
 
@@ -349,7 +350,7 @@ class ThisDisk(Disk):
         if are_offered and not is_saved and (last := reach(holders[0], state)) > state.global_step:
             self._say(f"the final weights are those after step {state.global_step:,} of {last:,}, the last shared ones")
         if self._launch.bucket:
-            self._say(f"any backup of this run stays in {redact(self._launch.bucket)} until you delete it")
+            self._say(Detail(f"any backup of this run stays in {redact(self._launch.bucket)} until you delete it"))
         return is_saved and self._launch.gpus is None and not self._launch.is_invited
 
     def _keep_final(self, folder: RunFolder, state: RunState) -> None:

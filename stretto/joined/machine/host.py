@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from stretto.core.event_log import EventLog
 from stretto.core.linux import free_memory
 from stretto.core.logging import logger
-from stretto.core.user_messages import CommonWarning, HostWarning, UserMessage, report
+from stretto.core.user_messages import CommonWarning, Detail, HostWarning, UserMessage, report
 from stretto.hooks.files.first_start import log_of_first_start
 from stretto.hooks.leader_messages import Briefing
 from stretto.hooks.messages import Buffer
@@ -102,7 +102,7 @@ class ThisHost:
 
     def start_script(self, machine: int, config: RunConfig, briefing: Briefing) -> RunningScript:
         if self.speaks_for_all:
-            logger.info(f"this is machine {machine} of machines 0 to {config.machines - 1}")
+            report(Detail(f"this is machine {machine} of machines 0 to {config.machines - 1}"))
         if not (config.stages or self.mark):
             self.mark = working_folder.put_mark()
         if config.stages and briefing.has_begun:

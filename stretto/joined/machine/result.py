@@ -71,7 +71,7 @@ class MachineResult:
     """
 
     def __init__(
-        self, launch: Launch, host: ThisHost, group: Group, place: RunFolder | None, say: Callable[[str], None]
+        self, launch: Launch, host: ThisHost, group: Group, place: RunFolder | None, say: Callable[[Detail | str], None]
     ) -> None:
         self._launch = launch
         self._host = host
@@ -256,7 +256,7 @@ class MachineResult:
         if not holding.is_saved and (self._launch.is_invited or self._place is None):
             self._say(f"{source} lacks the final model: the script has saved none after its last exchange. {keep()}")
         elif is_whole and self._launch.is_invited:
-            logger.info("the result is here, so you can release the other machines")
+            logger.info(f"the result is here in {folder}, so you can release the other machines")
         return holding.is_saved
 
     def _compare_folders(
@@ -304,7 +304,8 @@ class MachineResult:
     def _name_source(self, source: Status, holding: Holding, *, has_home: bool) -> None:
         folder = folder_of(self._launch, source.machine or 0)
         if holding.is_saved:
-            self._say(f"the files of the final model are in {folder} on machine {source.name}")
+            line = f"the files of the final model are in {folder} on machine {source.name}"
+            self._say(Detail(line) if self._is_home else line)
         if not has_home:
             remote = shlex.quote(f"{source.host}:{source.folder / folder}")
             logger.warning(

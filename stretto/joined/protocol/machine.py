@@ -16,7 +16,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from stretto.core.user_messages import UserMessage
+from stretto.core.user_messages import Detail, UserMessage
 from stretto.errors import Disagreement, NetworkError, ScriptFailed, StrettoError, UsageError
 from stretto.hooks.leader_messages import RETRY
 from stretto.hooks.shared.reasons import Reason
@@ -38,9 +38,10 @@ from stretto.joined.protocol.gathering import CutOff, gather
 from stretto.joined.protocol.ports import GradientBuffer, Group, Host, Script, Weights
 from stretto.joined.protocol.reporting.history import History
 from stretto.joined.protocol.reporting.notices import Notices
-from stretto.joined.protocol.reporting.outcome import describe_tally, warn_of_harm
+from stretto.joined.protocol.reporting.outcome import describe_tally, is_complete, warn_of_harm
 from stretto.joined.protocol.reporting.progress import Progress
 from stretto.joined.protocol.reporting.summary import describe_end, find_holders
+from stretto.joined.protocol.reporting.sync_modes import find_deviation, summarize_model
 from stretto.joined.protocol.rounds import Rounds
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.start import Start, ended_early
@@ -477,16 +478,24 @@ class Machine:
             return ScriptFailed.exit_code
         return own.exit_code if own.state == "failed" else 0
 
-    def _summarize(self, statuses: Sequence[Status], final: Status | None) -> list[str]:
+    def _summarize(self, statuses: Sequence[Status], final: Status | None) -> Sequence[Detail | str]:
         config = self._weights.config
         state = attendance.compare_ends(statuses, self.state)
         tally = division_of(config).tally(statuses, state)
-        lines = [describe_tally(tally, final, state, config), *describe_end(statuses, state, config)]
+        account = describe_tally(tally, final, state, config)
+        first, *others = describe_end(statuses, state, config)
+        texts = [*map(str, (account, first, *others))]
         if final is None:
-            self._progress.fail(lines)
-            return lines
+            self._progress.fail(texts)
+            return texts
         included = apply(state, events.LedgerUpdated((final.state_of_script or state).data))
-        return self._progress.finish(statuses, included, config, lines, warn_of_harm(tally, state, config))
+        harm = warn_of_harm(tally, state, config)
+        speedup = self._progress.finish(statuses, included, config, texts, harm)
+        if is_complete(tally, state) and not self._notices.is_news(find_deviation(state)):
+            opening: list[Detail | str] = [Detail(account), f"{first}{speedup}. {summarize_model(state, config)}"]
+        else:
+            opening = [account, f"{first}{speedup}"]
+        return [*opening, *others, *filter(None, [harm])]
 
     def _deliver(self, statuses: Sequence[Status], own: Status, final: Status) -> int:
         """Return the exit code. A failure of the script counts, unless the final model has all that it had trained."""

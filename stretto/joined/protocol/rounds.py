@@ -294,7 +294,7 @@ class Rounds:
         weights.begin_exchanging(slots, equalizes=equalizes)
         if is_start:
             self._host.remove_mark()
-            self._notices.on_start(len(plan.participants), weights.config, count_weights(slots), plan.state)
+            self._notices.on_start(plan, weights.config, count_weights(slots))
         if self._mode(state).is_managed and not (equalizes or plan.is_exact):
             self._notices.on_cheap_outer_step()
 

@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from stretto.core.user_messages import Detail
 from stretto.errors import StrettoError, UsageError
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Reason
@@ -28,7 +29,7 @@ _TIMED_GATHERS: Final = 4
 class Start:
     """The agreements and checks at the start of a run. ``say`` shows a line."""
 
-    def __init__(self, host: Host, group: Group, weights: Weights, say: Callable[[str], None]) -> None:
+    def __init__(self, host: Host, group: Group, weights: Weights, say: Callable[[Detail | str], None]) -> None:
         self._host = host
         self._group = group
         self._weights = weights
@@ -46,7 +47,7 @@ class Start:
         may_guess = options.strategy is None and options.data != "own" and options.divide != "steps"
         sizes, source = shares.choose_shares(self._speeds, may_guess=may_guess)
         if sizes and source:
-            self._say(f"the shares of the data are {_ratio(sizes)}, by {explain(source)}")
+            self._say(Detail(f"the shares of the data are {_ratio(sizes)}, by {explain(source)}"))
         is_given = any(speed.given for speed in self._speeds)
         self._weights.publish(
             replace(config, options=options, shares=sizes, has_given_shares=is_given, fills_shares=True)
@@ -78,8 +79,10 @@ class Start:
         if any(frozen.find_difference(first.frozen, one.report.frozen) for one in participants):
             self._say("the resumed scripts have different frozen weights. That is right only for a moving average")
         self._weights.publish(replace(config, frozen=b"" if first.has_loaded_state else first.frozen))
-        if line := division.describe(first, since(self._reason)):
-            self._say(line)
+        if self._reason is not None and division.has_shards:
+            self._say(f"the machines do not share their steps{since(self._reason)}")
+        elif self._reason is not None:
+            self._say(Detail(f"the machines share their steps{since(self._reason)}"))
         if script is not None:
             script.config = config
         self._host.on_training_begun(None if script is None else script.machine, statuses, config)

@@ -37,12 +37,13 @@ def _was_stopped_early(run: Run) -> bool:
     return run.outcome is not None and run.outcome.kind == "stopped" and not run.succeeded
 
 
-def collect(run: Run, command: str | None, destination: Path | None = None) -> bool:
+def collect(run: Run, command: str | None, destination: Path | None = None, *, is_last: bool = False) -> bool:
     """Fetch the result of a run, or say why it stays on the hosts. Return whether the run has a final model.
 
     Args:
         command: the ssh command.
         destination: by default, the folder that was named when the run began.
+        is_last: whether no other run starts on these hosts now, so that the user may want to release them.
 
     Raises:
         DataError: the result has not come.
@@ -53,9 +54,9 @@ def collect(run: Run, command: str | None, destination: Path | None = None) -> b
     with _taking_turns(RunFolder(run.name, None)):
         ticket = load_ticket(run.name)
         if _is_home(ticket) and destination in (None, Path(ticket.destination)):
-            say(f"the result of {run.name} is in {ticket.destination}")
+            say(f"the result of {run.name} is in {ticket.destination}{_offer_release(run) * is_last}")
             return True
-        collector = _Collector(Hosts(run, command), destination)
+        collector = _Collector(Hosts(run, command), destination, is_last=is_last)
         has_model = collector.collect()
         if collector.is_complete:
             for name in (run.name, *run.job.resumes):
@@ -109,18 +110,26 @@ def describe_whereabouts(run: Run) -> str:
     return f"the result was fetched to {ticket.destination}{remark}"
 
 
-def mention_release(run: Run) -> None:
-    """Say whether the user still needs the hosts of a run that was collected."""
+def _find_open_runs(run: Run) -> list[Run]:
     names = {host.name for host in run.hosts}
-    waiting = [one for one in known_runs() if is_open(one) and any(host.name in names for host in one.hosts)]
-    for other in waiting:
+    return [one for one in known_runs() if is_open(one) and any(host.name in names for host in one.hosts)]
+
+
+def mention_open_runs(run: Run) -> None:
+    """Say if the user still needs the hosts of a run that was collected."""
+    for other in _find_open_runs(run):
         say(
             f"keep the hosts, since the result of {other.name} is not here. Run stretto attach {other.name}, with "
             "--give-up if you do not need it"
         )
-    if not waiting and _is_home(load_ticket(run.name)):
-        is_host = any(is_here(run, index) for index in range(len(run.hosts)))
-        say(f"the result is here, so you can release the {'other hosts' if is_host else 'hosts'}")
+
+
+def _offer_release(run: Run) -> str:
+    """Return a further sentence if the hosts have nothing that the user still needs."""
+    if _find_open_runs(run) or not _is_home(load_ticket(run.name)):
+        return ""
+    is_host = any(is_here(run, index) for index in range(len(run.hosts)))
+    return f". Now you can release the {'other hosts' if is_host else 'hosts'}"
 
 
 class _Collector:
@@ -130,8 +139,9 @@ class _Collector:
         is_complete: whether the final model has come, and all files of the script that a backup could have.
     """
 
-    def __init__(self, hosts: Hosts, destination: Path | None) -> None:
+    def __init__(self, hosts: Hosts, destination: Path | None, *, is_last: bool) -> None:
         self.is_complete = False
+        self._is_last = is_last
         self._hosts = hosts
         self._run = hosts.run
         self._destination = destination
@@ -150,7 +160,10 @@ class _Collector:
             self._collect_output()
         else:
             self.is_complete = self._fetch_final_weights(is_needed=False)
-            say(f"without --output, the script's files stay on the hosts. {self._describe_weights()}")
+            host = self._run.hosts[self._run.outcome.first_host or 0]
+            say(
+                f"without --output, the script's files stay in {host.folder} on {host.name}. {self._describe_weights()}"
+            )
             self._place.is_open = False
         return True
 
@@ -192,7 +205,6 @@ class _Collector:
         is_exact = holding.is_saved and not (absent or copy.skipped or changed)
         files = {name: stamp for name, stamp in list_files(destination).items() if name in copy.names}
         save_ticket(self._run.name, replace(self._ticket, destination=str(destination), fetched=files, missing=absent))
-        say(f"fetched the result from {name}: {copy.summary}")
         has_weights = self._fetch_final_weights(is_needed=not is_exact)
         save_ticket(self._run.name, replace(load_ticket(self._run.name), is_whole=is_exact))
         self._place.is_open &= bool(self._problems) and not (holding.is_saved or has_weights)
@@ -200,6 +212,7 @@ class _Collector:
         self._add_from_backup(index, destination)
         if warning := describe_archive(destination):
             say(warning)
+        say(f"fetched the result from {name}: {copy.summary}{_offer_release(self._run) * self._is_last}")
         if absent or copy.skipped:
             say(f"the copy lacks {name_some(dict.fromkeys(absent, f'not on {name}') | copy.skipped)}")
         if changed:

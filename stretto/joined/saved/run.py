@@ -1,4 +1,4 @@
-"""The file in which a machine keeps its run. ``docs/details/joined-runs.md`` has the format."""
+"""The file in which a machine keeps its run. ``docs/compatibility.md`` has the format."""
 
 from __future__ import annotations
 

@@ -28,11 +28,12 @@ from msgspec.structs import replace
 
 from stretto.core.event_log import EventLog
 from stretto.core.redaction import redact
+from stretto.core.user_messages import Detail
 from stretto.errors import NetworkError, ScriptFailed, StrettoError, TurnedAway
 from stretto.launch.endings import UNSAVED
 from stretto.launch.hosts.admission import Application
 from stretto.launch.hosts.host_agents import HostAgents
-from stretto.launch.hosts.notices import Notices, describe_minority, removal_command
+from stretto.launch.hosts.notices import Notices, describe_arrivals, describe_minority, removal_command
 from stretto.launch.hosts.peers import LOST_SECONDS, PeerSupervisors, apply
 from stretto.launch.hosts.requests import Follow, Update
 from stretto.launch.hosts.run import AgentStatus, HostStatus, Message, Outcome, Run, plan_attempt
@@ -202,7 +203,7 @@ class HostSupervisor:
         run = self._peers.situation().run
         name = run.hosts[self._index].name
         if self._is_joined:
-            self._folder.write_note("bar", agents.supervisor.unfinished_line)
+            self._folder.write_note("bar", agents.supervisor.unfinished_line or describe_arrivals(run))
         if run.is_invited:
             self._notices.on_arrivals(run)
             if run.outcome is None and not self._is_leaving(agents, run):
@@ -355,8 +356,8 @@ class HostSupervisor:
         outcome = Outcome(kind="failed", exit_code=exit_code, wall=time.time(), reason=reason)
         self._peers.update(replace(run, outcome=outcome))
 
-    def _print(self, text: str, kind: str = "err") -> None:
-        self._folder.write_line(kind, f"stretto: {text}")
+    def _print(self, text: Detail | str, kind: str = "err") -> None:
+        self._folder.write_line("quiet-err" if isinstance(text, Detail) else kind, f"stretto: {text}")
 
     def _report_hosts(self, situation: Situation) -> None:
         """Say which hosts are lost or back. The first host in contact speaks for all."""

@@ -15,6 +15,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from stretto.core.user_messages import Detail
 from stretto.errors import DataError, NetworkError, ScriptFailed, UsageError
 from stretto.launch.agent_process import RestartPolicy
 from stretto.launch.display import Display
@@ -175,10 +176,11 @@ def describe_tie(run: Run, *, is_attached: bool) -> str | None:
     if second.agents > first.agents or (run.job.options.min_agents or run.size) <= second.agents:
         return "if the two hosts lose each other, both train alone; when they meet again, the work of one is dropped"
     unless = " unless this command is attached" if is_attached and is_further_machine(run) else ""
-    return (
-        f"if {first.name} is lost, {second.name} waits for it{unless}; a third machine breaks the tie, even if it "
-        f"does not train: --hosts {first.name}:{first.agents},{second.name}:{second.agents},OTHER:0"
-    )
+    risk = f"if {first.name} is lost, {second.name} waits for it{unless}"
+    if run.job.command:  # (stretto join says this within a longer line)
+        return risk
+    hosts = f"{first.name}:{first.agents},{second.name}:{second.agents},OTHER:0"
+    return f"{risk}; a third machine breaks the tie, even if it does not train: --hosts {hosts}"
 
 
 def find_run(name: str | None, hosts: str | None = None, ssh: str | None = None, *, is_only: bool = False) -> Run:
@@ -273,7 +275,7 @@ def attach(
                     return 128 + number
                 _request_stop(client, show, 128 + number)
     reporter.report([])
-    return _exit_code(client, show)
+    return _exit_code(client, display, has_run=has_run)
 
 
 def _are_all_gone(client: RunClient, *, has_run: bool) -> bool:
@@ -463,7 +465,8 @@ def _request_stop(client: RunClient, show: LineHandler, exit_code: int, *, at_on
     client.update(replace(run, outcome=outcome, ends_at_once=at_once or run.outcome is not None))
 
 
-def _exit_code(client: RunClient, show: LineHandler) -> int:
+def _exit_code(client: RunClient, display: Display, *, has_run: bool) -> int:
+    show = display.show
     run, outcome = client.run, client.run.outcome
     assert outcome is not None
     if outcome.kind == "stopped":
@@ -480,7 +483,9 @@ def _exit_code(client: RunClient, show: LineHandler) -> int:
     if run.saving_error:
         raise DataError(run.saving_error)
     if outcome.kind == "finished":
-        show(f"stretto: {run.name} {describe_outcome(run)}", True)
+        line = f"{run.name} {describe_outcome(run)}"
+        is_told = has_run and bool(run.job.command) and not outcome.reason  # (by the last lines of joined machines)
+        display.say(Detail(line) if is_told else line)
     return outcome.exit_code
 
 

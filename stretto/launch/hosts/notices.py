@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable, Iterable
 
+from stretto.core.user_messages import Detail
 from stretto.launch.hosts.run import Run
 from stretto.launch.hosts.situation import Situation
 
@@ -22,21 +23,29 @@ def describe_minority(situation: Situation, index: int) -> str:
     )
 
 
+def describe_arrivals(run: Run) -> str:
+    """Return the terminal's changing line while invited machines are awaited."""
+    is_waiting = run.is_invited and not run.has_begun
+    return f"{len(run.hosts) - len(run.vacant)} of {len(run.hosts)} machines have arrived" if is_waiting else ""
+
+
 class Notices:
     """Says each thing once."""
 
-    def __init__(self, run: Run, say: Callable[[str], None]) -> None:
+    def __init__(self, run: Run, say: Callable[[Detail | str], None]) -> None:
         self._say, self._known = say, {host.identity for host in run.hosts}
         self._majority: frozenset[int] = frozenset()
         """The hosts that were lost when this part had no majority, and have not come back."""
         self._is_apart = False
+        self._had_begun = run.has_begun
 
     def on_arrivals(self, run: Run) -> None:
+        """Before the start, these are details, since :func:`describe_arrivals` counts them."""
         if new := [host for host in run.hosts if host.identity not in self._known]:
             self._known.update(host.identity for host in new)
-            who = ", ".join(host.name for host in new) + (" have" if new[1:] else " has")
-            count = f" ({len(run.hosts) - len(run.vacant)} of {len(run.hosts)} machines)"
-            self._say(f"{who} arrived{'' if run.has_begun else count}")
+            line = f"{', '.join(host.name for host in new)} {'have' if new[1:] else 'has'} arrived"
+            self._say(line if self._had_begun else Detail(line))
+        self._had_begun = run.has_begun
 
     def on_situation(self, situation: Situation) -> None:
         if not situation.has_majority:

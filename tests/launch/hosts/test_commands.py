@@ -100,6 +100,8 @@ def test_the_quick_start_copies_the_project_to_hosts_trains_and_fetches_the_mode
     command = sys.executable, "plain.py", "--epochs=1"
     code, output = project.stretto("join", *project.run[1:], *folders, "--copy", "--output=out", "--", *command)
     assert code == 0 and "all machines have the final model" in output, output
+    own = [line for line in output.splitlines() if "stretto: " in line]
+    assert len(own) == 4 and all(line.count(". ") <= 1 for line in own), output
     fetched = torch.load("out/model.pt")
     for host in hosts:
         torch.testing.assert_close(torch.load(project.folder / host / "out/model.pt"), fetched, atol=0, rtol=0)

@@ -132,7 +132,7 @@ def test_new_invited_machines_continue_from_a_bucket_that_has_no_secret(tmp_path
 
     def join(first, second, *more, pause=0.0):
         options = ("--machines=2", "--output=out", "--strategy=allreduce", "--backup=s3://runs/mine", *more)
-        process = start(first, *stretto, "join", *options, "--", *command, pause=pause)
+        process = start(first, *stretto, "join", "--all-output", *options, "--", *command, pause=pause)
         wait_until(lambda: "stretto://" in said(first), PATIENCE)
         start(second, *stretto, "join", re.findall(r"stretto://\S+", said(first))[0], "--", *command, pause=pause)
         return process

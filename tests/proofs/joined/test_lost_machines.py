@@ -68,7 +68,8 @@ def test_a_trainer_survives_the_replacement_of_each_host_and_a_power_cut(tmp_pat
     samples = 3 * 1200 * BATCH
     with open_lab(tmp_path, "abcdef") as lab:
         shutil.copy(SCRIPT, lab.hosts.work("laptop"))
-        words = ("--hosts=a,b,c", "--folder=~/work", "--copy", "--output=out", "--divide=epochs", *command(samples))
+        words = ("--hosts=a,b,c", "--folder=~/work", "--copy", "--output=out", "--divide=epochs", "--all-output")
+        words += tuple(command(samples))
         begun = time.time()
         launcher = lab.start("join", *words)
         saved_at = cut_at = 0.0

@@ -40,8 +40,8 @@ class DividedEpochs:
         # It also stands in until the division is settled. Scripts that share their steps all-reduce from the first one.
         self.allows_all_reduce = (config.division or config.options.divide) != EPOCHS
 
-    def describe(self, first: Report, why: str) -> str:
-        return descriptions.describe_epochs(first, why, self._config)
+    def describe(self, first: Report) -> descriptions.Introduction:
+        return descriptions.describe_epochs(first, self._config)
 
     def check_resume(self, participants: Sequence[Participant]) -> str | None:
         return data_checks.check_resume(participants, self._config.machines)

@@ -7,6 +7,7 @@ from typing import NamedTuple, Protocol
 
 from stretto.hooks.messages import Resume
 from stretto.hooks.shared.recipes import Recipe
+from stretto.joined.protocol.divisions.descriptions import Introduction
 from stretto.joined.protocol.divisions.step_tally import StepTally
 from stretto.joined.protocol.divisions.tally import EpochTally
 from stretto.joined.protocol.plan import NewSlots, Plan
@@ -66,8 +67,8 @@ class Division(Protocol):
 
     # Starting and resuming
 
-    def describe(self, first: Report, why: str) -> str:
-        """Return the line that introduces this division, with the clause ``why``; nothing if no data is divided."""
+    def describe(self, first: Report) -> Introduction:
+        """Return the words that introduce this division for such a script."""
 
     def check_resume(self, participants: Sequence[Participant]) -> str | None:
         """Raise UsageError if the scripts cannot continue their checkpoints. Return a warning if that is not known."""

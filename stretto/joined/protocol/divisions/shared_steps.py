@@ -56,10 +56,10 @@ class SharedSteps:
         self.name = config.division
         self.shrinks_batches = config.division == SLICES
 
-    def describe(self, first: Report, why: str) -> str:
+    def describe(self, first: Report) -> descriptions.Introduction:
         if self.shrinks_batches:
-            return descriptions.describe_slices(first, why)
-        return descriptions.describe_micro_batches(first, why)
+            return descriptions.describe_slices(first)
+        return descriptions.describe_micro_batches(first)
 
     def check_resume(self, participants: Sequence[Participant]) -> str | None:
         return None

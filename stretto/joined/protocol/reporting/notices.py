@@ -13,7 +13,7 @@ from stretto.joined.protocol.attendance import is_current
 from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.plan import Plan
 from stretto.joined.protocol.reporting.advice import advise_shares
-from stretto.joined.protocol.reporting.first_lines import describe_factor
+from stretto.joined.protocol.reporting.first_lines import describe_start, find_first_deviation
 from stretto.joined.protocol.reporting.reasons import explain
 from stretto.joined.protocol.reporting.sync_modes import describe_sync_mode
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig, RunState
@@ -41,6 +41,7 @@ class Notices:
         self._modes: set[tuple[int, int | None]] = set()
         self._is_resumed = False
         self._has_peaked = False
+        self._first_deviation: Reason | None = None
         self._present: dict[int, Status] | None = None
         self._spares: dict[int, Status] = {}
         self._returning: set[int] = set()
@@ -120,21 +121,16 @@ class Notices:
         self._is_resumed = True
         self._say(f"the run continues from its saved state, after step {step:,}")
 
-    def on_start(self, present: int, config: RunConfig, weights: int, state: RunState) -> None:
-        count = f"{present} of {config.machines}" if present < config.machines else present
-        strategy = "" if config.is_default else f", with {config.strategy}"
-        divided = [s.report.data for s in (self._present or {}).values() if s.report and s.report.data.is_divided]
-        division = division_of(config)
-        parts = [
-            f"{count} machines train {weights:,} weights together{strategy}",
-            describe_sync_mode(state, config) if division.allows_all_reduce else "",
-            describe_factor(
-                config,
-                makes_fewer_steps=bool(divided) and division.has_shards and not state.last_step,
-                max_shortening=divided[0].max_shortening if divided else 0,
-            ),
-        ]
-        self._say("; ".join(filter(None, parts)))
+    def on_start(self, plan: Plan, config: RunConfig, weights: int) -> None:
+        for line in describe_start(plan, config, weights):
+            self._say(line)
+        self._first_deviation = find_first_deviation(plan, config)
+        if self._first_deviation is not None:
+            self._said.add(self._first_deviation.cause)
+
+    def is_news(self, deviation: Reason | None) -> bool:
+        """Return whether the last lines must name it. A line in the middle of a long output is easily missed."""
+        return deviation not in (None, self._first_deviation)
 
     def _name(self, machine: int | None) -> str:
         return next((s.name for s in (self._present or {}).values() if s.machine == machine), str(machine))
@@ -154,6 +150,8 @@ class Notices:
         """Say how the sync mode has changed. Before the first round, the division may still change too."""
         if state.round and state.all_reduce.until is None:
             self._name_deviation(state.all_reduce.deviation)
+            if state.round == 1:
+                self._first_deviation = state.all_reduce.deviation or self._first_deviation
         if state.round and division_of(config).allows_all_reduce and state.all_reduce.bits:
             self._name_mode(state, config)
         if state.cadence.is_short and config.options.lr_factor is None:
@@ -167,7 +165,9 @@ class Notices:
         own = state.all_reduce
         mode = own.returns, own.bits if own.until is None else None
         if (self._modes or self._is_resumed) and mode not in self._modes:
-            self._say(f"from step {max(own.step, state.global_step + 1):,} on, {describe_sync_mode(state, config)}")
+            line = f"from step {max(own.step, state.global_step + 1):,} on, {describe_sync_mode(state, config)}"
+            changes_only_bits = own.until is None and any(returns == own.returns for returns, _ in self._modes)
+            self._say(Detail(line) if changes_only_bits else line)
         self._modes.add(mode)
 
     def _name_deviation(self, reason: Reason | None) -> None:
@@ -241,11 +241,11 @@ class Notices:
         spares = [machine for machine in spares if old.fraction_of(machine)]
         has_same_machines = [*map(bool, new.fractions)] == [*map(bool, old.fractions)]  # (else a line has told why)
         if new != old and (spares or has_same_machines):
-            self._say_once(
-                f"from step {new.start:,} on, the parts of a step are {' : '.join(f'{x:.0%}' for x in new.fractions)}"
-                + "".join(f"; machine {self._name(machine)} is a spare" for machine in spares),
-                key=tuple(round(4 * part / max(new.fractions) + 0.49) for part in new.fractions),
-            )
+            parts = " : ".join(f"{x:.0%}" for x in new.fractions)
+            line = f"from step {new.start:,} on, the parts of a step are {parts}"
+            line += "".join(f"; machine {self._name(machine)} is a spare" for machine in spares)
+            key = tuple(round(4 * part / max(new.fractions) + 0.49) for part in new.fractions)
+            self._say_once(line if spares else Detail(line), key)
 
     def _find_long_warm_up(self, before: RunState, plan: Plan) -> None:
         # A plain loop does not tell its warm-up, but its rates show it.
@@ -303,7 +303,7 @@ class Notices:
                     key="separate",
                 )
 
-    def _say_once(self, text: str, key: object = None) -> None:
+    def _say_once(self, text: Detail | str, key: object = None) -> None:
         if (key or text) not in self._said:
             self._said.add(key or text)
             self._say(text)

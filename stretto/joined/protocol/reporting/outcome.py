@@ -26,6 +26,13 @@ def describe_tally(tally: EpochTally | StepTally, final: Status | None, state: R
     return line if final is None else f"{line}; {describe_model(state, config)}"
 
 
+def is_complete(tally: EpochTally | StepTally, state: RunState) -> bool:
+    """Return whether each sample was trained as often as alone."""
+    if isinstance(tally, EpochTally):
+        return not (tally.samples.missed or tally.samples.repeated or state.inputs.was_equal)
+    return not (tally.missed or state.sharing.had_other_data)
+
+
 def _describe_epochs(tally: EpochTally, config: RunConfig) -> str:
     if tally.reading is None:
         how = "had its own data" if config.options.data == "own" else "drew its own batches"

@@ -254,16 +254,19 @@ class Progress:
 
     def finish(
         self, statuses: Sequence[Status], state: RunState, config: RunConfig, said: Sequence[str], advice: str | None
-    ) -> list[str]:
-        """Return the last lines. ``advice`` is for a better model; advice for speed goes only to the report."""
+    ) -> str:
+        """Show the last overview, and return the clause on the speedup, if that is known.
+
+        ``advice`` is for a better model. It replaces the advice for speed.
+        """
         last = self._describe(statuses, state, config)
-        lines = list(said)
-        if last.speedup is not None and not last.is_imitated:  # (alone, a script would have all the shared cores)
-            lines[0] += f"; the training was {last.describe_speedup()}"
+        is_known = last.speedup is not None and not last.is_imitated  # (alone, a script would have all the cores)
+        speedup = f"; the training was {last.describe_speedup()}" if is_known else ""
+        lines = [said[0] + speedup, *said[1:]]
         reported = [line for line in (*lines, self._summarize(last)) if line]
         last = replace(last, outcome="finished", last_lines=reported, seconds_left=None, advice=advice or last.advice)
         self._publish(last)
-        return [*lines, advice] if advice else lines
+        return speedup
 
     def fail(self, said: Sequence[str]) -> None:
         self._show(replace(self._overview, outcome="failed", last_lines=list(said), loss=None, advice=""))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from stretto.core.user_messages import Detail
 from stretto.joined.protocol.attendance import find_final, has_ended_early, reach
 from stretto.joined.protocol.divisions import division_of, sync_mode_of
 from stretto.joined.protocol.ledger import Shard
@@ -17,7 +18,8 @@ def find_holders(statuses: Sequence[Status], final: Status) -> list[Status]:
     return [final, *(status for status in statuses if status is not final and 0 != status.checksum == final.checksum)]
 
 
-def describe_end(statuses: Sequence[Status], state: RunState, config: RunConfig) -> list[str]:
+def describe_end(statuses: Sequence[Status], state: RunState, config: RunConfig) -> list[Detail | str]:
+    """Return the lines. If there is a final model, the first one says who has it."""
     final = find_final(statuses, state)
     if final is None:
         return [
@@ -28,9 +30,11 @@ def describe_end(statuses: Sequence[Status], state: RunState, config: RunConfig)
     finished = sorted((s for s in statuses if s.state == "finished"), key=lambda status: status.machine or 0)
     holders = [status for status in finished if status in find_holders(statuses, final)]
     others = [status for status in finished if status not in holders]
-    lines = [
+    place = f"the result is that of machine {final.name}, whose command has run in {final.folder}"
+    is_as_usual = final.machine == 0 and len(holders) == config.machines
+    lines: list[Detail | str] = [
         _name_holders(final, holders, finished, config),
-        f"the result is that of machine {final.name}, whose command has run in {final.folder}",
+        Detail(place) if is_as_usual else place,
     ]
     if final.has_false_past:
         lines.append("the result may have a wrong best model or history; a warning after the restart says why")

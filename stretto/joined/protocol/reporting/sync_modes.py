@@ -16,13 +16,20 @@ from stretto.joined.protocol.sync.choosing import LEAST_BITS
 from stretto.monitoring.overview import Fidelity
 
 _WORTH_SAYING_SECONDS: Final = 0.05
+_VERDICTS: Final[dict[Fidelity, str]] = {
+    "exact": "It matches single-machine training, except for float error, running statistics and random numbers",
+    "rounded": "The gradients were rounded; --strategy allreduce keeps them exact",
+    "unchecked": "It may differ from single-machine training",
+    "deviation": "It differs from single-machine training",
+    "local steps": "It differs from single-machine training",
+}
 
 
 def describe_sync_mode(state: RunState, config: RunConfig) -> str:
     """Describe the next steps."""
     own = state.all_reduce
     if not sync_mode_of(config, state).is_synchronous:
-        line = "they make local steps between exchanges, so the model will differ from that of one machine"
+        line = "they make local steps between exchanges, so the model may end worse than on one machine"
         return line + since(own.obstacle) + _offer_all_reduce(own)
     how = (
         f"their gradients in each step, rounded to {own.bits} bits"
@@ -38,19 +45,36 @@ def describe_sync_mode(state: RunState, config: RunConfig) -> str:
     return f"they all-reduce {how}, which{slices} trains the model of one machine{limit}{_offer_rounding(own)}"
 
 
+def summarize_sync_mode(state: RunState, config: RunConfig) -> str:
+    """Return the gist of :func:`describe_sync_mode`, as the words after "the machines"."""
+    own = state.all_reduce
+    if not sync_mode_of(config, state).is_synchronous:
+        can_all_reduce = own.obstacle is None or own.obstacle.cause is Cause.SLOW_LINK
+        remedy = f" ({_name_option(EXACT)} keeps it)" if can_all_reduce else ""
+        return f"make local steps{since(own.obstacle)}, so the model may end worse than alone{remedy}"
+    return "all-reduce the gradients"  # Their bits may still change, so only the last lines speak of them.
+
+
+def summarize_model(state: RunState, config: RunConfig) -> str:
+    """Return the gist of :func:`describe_model` as a sentence, without the reasons."""
+    fidelity = judge_model(state, config)
+    is_also_rounded = fidelity != "rounded" and bool(state.all_reduce.rounded_steps)
+    return _VERDICTS[fidelity] + ", and gradients were rounded" * is_also_rounded
+
+
 def judge_model(state: RunState, config: RunConfig) -> Fidelity:
     """Return in a word what :func:`describe_model` explains."""
     own = state.all_reduce
     if own.local_steps or not sync_mode_of(config, state).is_synchronous:
         return "local steps"
-    if _find_deviation(state):
+    if find_deviation(state):
         return "deviation"
     if own.slices_unknown_loss:
         return "unchecked"
     return "rounded" if own.rounded_steps else "exact"
 
 
-def _find_deviation(state: RunState) -> Reason | None:
+def find_deviation(state: RunState) -> Reason | None:
     return state.all_reduce.deviation or (because(Cause.LOST_UPDATES) if state.sharing.missed else None)
 
 
@@ -66,7 +90,7 @@ def describe_model(state: RunState, config: RunConfig) -> str:
         return f"they made local steps{after}, {differs}"
     counts = [f"to {bits} bits in {count:,}" for bits, count in sorted(own.rounded_steps.items())]
     how = f"gradients, rounded {' and '.join(counts)} of the steps" if counts else "exact gradients in each step"
-    if deviation := _find_deviation(state):
+    if deviation := find_deviation(state):
         degree = "not" if deviation.cause in (Cause.UNEQUAL_CHOICES, Cause.UNEQUAL_ENDS) else "not quite"
         return f"they all-reduced their {how}, but the model is {degree} that of one machine: {explain(deviation)}"
     offer = _offer_exact(own) if counts else _offer_rounding(own)
