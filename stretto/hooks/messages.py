@@ -143,7 +143,7 @@ class Arrival(Message):
         needs_full_sync: whether the script may save its model next, so that all machines need the same weights.
         written: the tensors that it has written since the last arrival, unless it does so routinely.
         names: if there are new tensors, the name that each tensor has in its model, if it is in one.
-        tables: if there are new tensors, those that are embeddings.
+        unequalized: if there are new tensors, those that are embeddings or factors of LoRA.
         changed_buffers: the buffers and moving averages that the training has changed, if it ``needs_full_sync``.
         buffers: from rank 0 now and then, for the saved state.
         loss, loss_weight: the mean loss of its steps since the last arrival, and their work in whole steps.
@@ -175,7 +175,7 @@ class Arrival(Message):
     new: list[NewTensor] = field(default_factory=list)
     written: list[str] = field(default_factory=list)
     names: dict[str, str] = field(default_factory=dict)
-    tables: list[str] = field(default_factory=list)
+    unequalized: list[str] = field(default_factory=list)
     changed_buffers: list[StateTensor] = field(default_factory=list)
     buffers: dict[str, Buffer] = field(default_factory=dict)
     loss: float | None = None

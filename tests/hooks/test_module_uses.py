@@ -1,13 +1,16 @@
 """Which modules of a script's process belong to its training."""
 
 import copy
+from unittest.mock import Mock
 
 import pytest
 import torch
 from torch import nn
 
+from stretto.hooks.messages import Arrival, Resume
 from stretto.hooks.script.changed_buffers import ChangedBuffers
 from stretto.hooks.script.frozen import FrozenWeights
+from stretto.hooks.script.model import RankModel
 from stretto.hooks.script.modules import Modules
 from stretto.hooks.script.tensors import TrainedTensors
 from stretto.joined.protocol import frozen
@@ -109,3 +112,15 @@ def test_machines_compare_only_the_frozen_models_that_both_have_used():
     assert frozen.find_difference(describe(base), describe(base, teacher)) is None
     assert "Teacher.0.weight" in frozen.find_difference(describe(base, teacher), describe(base, other_teacher))
     assert "Teacher.0.weight" in frozen.find_difference(describe(teacher), describe(teacher, other_teacher))
+
+
+def test_embeddings_and_the_factors_of_lora_are_named_so_that_the_outer_step_does_not_equalize_them():
+    layers = {name: nn.Linear(4, 4, bias=False) for name in ("exploration", "lora_A")}
+    model, connection = nn.ModuleDict(layers | {"words": nn.Embedding(4, 4)}), Mock()
+    connection.sync.return_value = Resume(1)
+    optimizer, rank = torch.optim.SGD(model.parameters()), RankModel(survey(model), connection)
+    rank.tensors.before_step("0", optimizer.param_groups)
+    rank.edits.record()
+    rank.sync(Arrival(rank=0, ranks=1, global_step=1, steps=1), [optimizer])
+    arrival = connection.sync.call_args.args[0]
+    assert [arrival.names[name] for name in arrival.unequalized] == ["lora_A.weight", "words.weight"]

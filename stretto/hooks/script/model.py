@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from ctypes import CDLL
 from dataclasses import replace
 from functools import partial
+from typing import Final
 
 import torch
 from torch import Tensor
@@ -36,6 +38,9 @@ from .optimizer_states import OptimizerStates, WeightKeys
 from .optimizer_transfer import Companions, OptimizerTransfer
 from .overhead import Stopwatch
 from .tensors import TrainedTensors
+
+_LORA: Final = re.compile(r"[._]lora[._]")
+"""In the names of its factors, as with ``q_proj.lora_A.weight``."""
 
 
 class RankModel:
@@ -89,7 +94,7 @@ class RankModel:
             arrival,
             new=new,
             names=self._find_names() if new else {},
-            tables=self._find_tables() if new else [],
+            unequalized=self._find_unequalized() if new else [],
             trained=self.tensors.trained,
             written=written,
             changed_buffers=self._changed_buffers.describe(optimizers) if arrival.needs_full_sync else [],
@@ -112,11 +117,13 @@ class RankModel:
         paths = {id(p): path for path, p in self._modules.name_parameters()}
         return {name: unwrapped(paths[id(p)]) for name, p in self.tensors.living.items() if id(p) in paths}
 
-    def _find_tables(self) -> list[str]:
+    def _find_unequalized(self) -> list[str]:
         self._modules.survey_buffers()
         tables = {id(p) for one in self._modules if one.is_table for p in one.parameters.values()}
+        factors = {id(p) for path, p in self._modules.name_parameters() if _LORA.search(path)}
+        found = tables | factors
         living = self.tensors.living.items()
-        return [name for name, p in living if id(p) in tables or (p.grad is not None and p.grad.is_sparse)]
+        return [name for name, p in living if id(p) in found or (p.grad is not None and p.grad.is_sparse)]
 
     def _obey(
         self, optimizers: Sequence[Optimizer], companions: Companions, written: set[str], order: Order, memory: Tensor

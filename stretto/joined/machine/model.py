@@ -132,7 +132,8 @@ class Model:
                 rows = x[slice(*block.rows)]
                 x = own_storage(byte_view(rows)).view(rows.dtype).view(rows.shape)
             # The outer step equalizes the directions of a matrix. In a table, that raises the noise of its rare rows.
-            is_flat = self.config.is_default and block.slot.tensor in self.config.tables
+            # The factors of LoRA overshoot with it.
+            is_flat = self.config.is_default and block.slot.tensor in self.config.unequalized
             self._parameters[block] = nn.Parameter(x.view(-1) if is_flat else x)
             self._blocks[id(self._parameters[block])] = block
         self._stages += 1
@@ -200,7 +201,9 @@ class Model:
         config, self.skipped_rounds = found[0]
         if self._exchange.has_weights:
             return
-        self.publish(replace(self.config, strategy=config.strategy, stages=config.stages, tables=config.tables))
+        self.publish(
+            replace(self.config, strategy=config.strategy, stages=config.stages, unequalized=config.unequalized)
+        )
         for slots in config.stages[self._stages :]:
             self._allocate(slots)
         self._parked.make_room(self._parameters.values())
@@ -295,7 +298,7 @@ class Model:
 
     # New slots. All machines make these calls together.
 
-    def add(self, slots: Sequence[Slot], tables: Collection[str]) -> None:
+    def add(self, slots: Sequence[Slot], unequalized: Collection[str]) -> None:
         """Make room for new slots. :meth:`begin_exchanging` follows when all machines have their initial values.
 
         If the training has started again, slots may have their room already.
@@ -303,8 +306,8 @@ class Model:
         if self._exchange.has_weights:
             self._exchange.synchronize()
         if lacking := [slot for slot in slots if slot not in self.slots]:
-            new = {slot.tensor for slot in lacking if slot.tensor in tables}
-            self.publish(replace(self.config, tables=tuple(sorted({*self.config.tables, *new}))))
+            new = {slot.tensor for slot in lacking if slot.tensor in unequalized}
+            self.publish(replace(self.config, unequalized=tuple(sorted({*self.config.unequalized, *new}))))
             self._allocate(lacking)
 
     @torch.no_grad()

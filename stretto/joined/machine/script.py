@@ -273,7 +273,7 @@ class RunningScript:
             written=frozenset(name for arrival in arrivals for name in arrival.written),
             has_changed_buffers=bool(self.changed_buffers),
             new=[(slot, checksum) for slot, (checksum, _) in found.items()],
-            tables=frozenset(name for arrival in arrivals for name in arrival.tables),
+            unequalized=frozenset(name for arrival in arrivals for name in arrival.unequalized),
             idle=sorted({slot.tensor for slot in self._holders} - trained),
             optimizers=frozenset(map(optimizer_of, trained)),
             rates={name: rates for arrival in reversed(arrivals) for name, rates in arrival.rates.items()},

@@ -277,7 +277,7 @@ class Rounds:
         weights = self._weights
         is_start = not state.round
         slots = list(new)
-        weights.add(slots, {name for one in plan.participants for name in one.report.tables})
+        weights.add(slots, {name for one in plan.participants for name in one.report.unequalized})
         matching = {one.machine: matching_slots(one.report, new) for one in plan.participants}
         if own is not None:
             own.script.write(map(Block, matching[own.script.machine]), initial=True)

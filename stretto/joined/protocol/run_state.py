@@ -34,7 +34,7 @@ class RunConfig(Struct, kw_only=True):
         strategy: the text of the strategy for local steps. Once these have begun, the agents may change it.
         frozen: the packed description of the frozen weights; empty if it cannot be compared.
         stages: the first slots, and those that were added each time.
-        tables: the tensors that are embeddings.
+        unequalized: the tensors that are embeddings or factors of LoRA.
     """
 
     options: Options
@@ -48,7 +48,7 @@ class RunConfig(Struct, kw_only=True):
     strategy: str = ""
     frozen: bytes = b""
     stages: list[list[Slot]] = []
-    tables: tuple[str, ...] = ()
+    unequalized: tuple[str, ...] = ()
 
     @property
     def is_default(self) -> bool:

@@ -50,7 +50,7 @@ class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
         steps: how many it has made since the last round.
         is_first: whether this start of the script has not arrived before.
         new: the slots that it has begun to train, each with the checksum of its initial values.
-        tables: if there are new slots, the tensors that are embeddings.
+        unequalized: if there are new slots, the tensors that are embeddings or factors of LoRA.
         idle: the tensors that it has trained before, and has kept frozen since the last round.
         optimizers: those whose tensors it has trained since the last round.
         frozen: in its first report, the packed description of its frozen weights.
@@ -70,7 +70,7 @@ class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
     written: frozenset[str] = frozenset()
     has_changed_buffers: bool = False
     new: list[tuple[Slot, int]] = []
-    tables: frozenset[str] = frozenset()
+    unequalized: frozenset[str] = frozenset()
     idle: list[str] = []
     optimizers: frozenset[str] = frozenset()
     optimizers_since: int = 0

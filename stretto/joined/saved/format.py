@@ -37,7 +37,7 @@ class SavedConfig(Struct):
     strategy: str = ""
     frozen: bytes = b""
     stages: list[list[SavedSlot]] = []
-    tables: tuple[str, ...] = ()
+    unequalized: tuple[str, ...] = ()
 
 
 # Divided epochs
