@@ -22,6 +22,8 @@ int is_supported(void) { return 1; }
 #define INLINE VECTORIZED static inline __attribute__((always_inline))
 #define INFINITE 0x7f800000 /* the bits of infinity; those of NaN are larger */
 #define STREAMED_FLOATS (1 << 20) /* those of a full bucket */
+#define HASHED_WORDS 128
+#define WORDS_AHEAD 1024
 #define MIN_SCALE 0x1p-100f
 
 INLINE int64_t smaller(int64_t a, int64_t b) { return a < b ? a : b; }
@@ -402,9 +404,13 @@ VECTORIZED int add_tiles(float *out, uint8_t *raw, int64_t count, int64_t rows, 
 /* Continues a checksum with n 32-bit words. Each has a factor that depends on its position, as in checksum.py. */
 VECTORIZED int hash_words(const uint32_t *words, int64_t n, int64_t before) {
     uint64_t total = 0;
-    for (int64_t i = 0; i < n; i++) {
-        uint32_t factor = (uint32_t)i * 0x9e3779b1u + (uint32_t)before;
-        total += (uint64_t)words[i] * ((factor ^ factor >> 15) | 1);
+    uint32_t factor = (uint32_t)before;
+    for (int64_t start = 0; start < n; start += HASHED_WORDS) {
+        int64_t stop = smaller(n, start + HASHED_WORDS);
+        for (int line = 0; line < HASHED_WORDS; line += 16) /* The processor does not prefetch beyond a page. */
+            __builtin_prefetch(words + smaller(n - 1, start + WORDS_AHEAD + line));
+        for (int64_t i = start; i < stop; i++, factor += 0x9e3779b1u)
+            total += (uint64_t)words[i] * ((factor ^ factor >> 15) | 1);
     }
     total = (total ^ total >> 32 ^ (uint32_t)before) * 0x9e3779b97f4a7c15u;
     return (int)(total >> 33);
