@@ -1,102 +1,149 @@
-"""Trains unchanged scripts alone and under ``stretto join --local N``, and compares their held-out losses.
+"""Measures what each way of ``stretto join`` costs a training whose learning rate is tuned for one machine.
 
     python -m benchmarks.learning.joined --data FOLDER
 
-The folder holds fashion-mnist/, shakespeare/ and banking77/. The scripts are in ``recipes.py`` and ``finetunings.py``.
+The folder holds fashion-mnist/, shakespeare/ and banking77/. The program takes about two hours. Each finished training
+is a line of joined.jsonl, and is not repeated. Delete that file after a change.
 """
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
-from functools import cache
+from collections.abc import Sequence
 from pathlib import Path
-from statistics import median
 from tempfile import TemporaryDirectory
-from typing import Final
+from typing import Final, NamedTuple
+
+from msgspec import Struct
 
 from benchmarks import pages
-from benchmarks.learning import recipes
+from benchmarks.finished_runs import FinishedRuns
 from stretto.errors import ScriptFailed
 from stretto.experiments.benchmarks.tables import Section, machine
 
-_SEEDS_ALONE: Final = 3
-_FINETUNINGS: Final = ("smollm", "dpo")
-_RESULT: Final = re.compile(r"^(?:0\| )?trained for (\S+) s to the held-out loss (\S+)", re.MULTILINE)
+
+class Recipe(NamedTuple):
+    """A function of ``recipes.py``, with factors on its learning rate and on its epochs."""
+
+    name: str
+    rate: float
+    epochs: int = 1
 
 
-def _train(data: Path, recipe: str, machines: int, seed: int, divide: str) -> tuple[float, float, float]:
-    """Return the held-out loss, the seconds of the first machine's loop, and the steps that have summed gradients."""
-    launcher = (
-        [sys.executable, "-m", "stretto", "join", f"--local={machines}", f"--divide={divide}", "--"]
-        if machines > 1
-        else []
-    )
-    module = f"{__package__}.{'finetunings' if recipe in _FINETUNINGS else 'recipes'}"
-    command = [*launcher, sys.executable, "-m", module, str(data.resolve()), recipe, str(seed)]
-    if recipe in _FINETUNINGS:
-        command.append("{machine}" if launcher else "0")
+class Way(NamedTuple):
+    """``script``: a key of ``WAYS`` in ``tuned.py``. ``options``: those of ``stretto join``, if that runs it."""
+
+    script: str = "plain"
+    options: tuple[str, ...] = ()
+
+
+class Result(Struct, frozen=True):
+    recipe: Recipe
+    way: str
+    seed: int
+    loss: float
+
+
+ALONE: Final = "alone"
+WAYS: Final = {
+    ALONE: Way(),
+    "rounded": Way("rounded"),
+    "DDP": Way("ddp"),
+    "epochs": Way(options=("--local=4", "--divide=epochs")),
+    "local steps": Way("own_gradients", ("--local=4", "--divide=steps")),
+}
+SHORT: Final = (
+    Recipe("bert", 2),
+    Recipe("lora", 30),
+    Recipe("gpt", 8),
+    Recipe("muon", 1),
+    Recipe("lstm", 8),
+    Recipe("post_norm", 1),
+    Recipe("batch_norm", 10),
+    Recipe("vae", 3),
+    Recipe("policy", 10),
+    Recipe("sparse_tables", 0.5),
+    Recipe("dense_tables", 0.7),
+    Recipe("word2vec", 2),
+    Recipe("bag", 2),
+)
+LONG: Final = (Recipe("gpt", 8, 8), Recipe("lstm", 4, 11), Recipe("vae", 1, 11))
+_WITH_ALL_WAYS: Final = ("lstm", "post_norm", "sparse_tables")
+"""Only these also run with local steps, which take the most time."""
+_WITH_THREE_SEEDS: Final = ("lora",)
+_ABOUT: Final = (
+    "Held-out losses of the tiny models in `recipes.py`, and their change against the script alone with the same seed. "
+    "`rate` is the factor on the recipe's learning rate. For the short trainings, it is from a coarse search for the "
+    "script alone. The long ones have the same rate or a lower one. All schedules fall at the end.\n\n"
+    "There are four machines. `rounded`: replicas in one process compute a slice of each "
+    "batch, and round their gradients and the sum to 4 bits, or to 8 with Muon. `DDP`: ranks in one process have a "
+    "batch each, and Adam has twice its rate. `epochs`: `stretto join --local 4 --divide epochs`. `local steps`: the "
+    "same with `--divide steps`, for a script whose gradients cannot be all-reduced. A slow network would lengthen the "
+    "interval of these last ways, which costs quality."
+)
+
+
+def _train(data: Path, recipe: Recipe, way: Way, seed: int) -> float:
+    launcher = [sys.executable, "-m", "stretto", "join", *way.options, "--"] if way.options else []
+    script = [sys.executable, "-m", f"{__package__}.tuned", str(data), *map(str, recipe), str(seed), way.script]
+    environ = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(Path(__file__).parents[2])}
     with TemporaryDirectory() as folder:
-        environ = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(Path(__file__).parents[2])}
-        done = subprocess.run(command, cwd=folder, env=environ, capture_output=True, text=True, check=False)
-    if done.returncode or (found := _RESULT.search(done.stdout)) is None:
-        raise ScriptFailed(f"{recipe} has failed on {machines} machines:\n{done.stderr}")
-    print(*re.findall(r"(?m)^0\| stretto: (.*can use.*|.*cheaper.*)", done.stderr), sep="\n")
-    print(f"{recipe}, {machines} machines, seed {seed}: loss {found[2]} in {found[1]} s", flush=True)
-    summed = re.search(r"made local steps after step ([\d,]+)|shared ([\d,]+) steps.*all-reduced", done.stderr)
-    return float(found[2]), float(found[1]), int((summed[1] or summed[2]).replace(",", "")) if summed else 0
+        done = subprocess.run(launcher + script, cwd=folder, env=environ, capture_output=True, text=True, check=False)
+    if done.returncode or (found := re.search(r"held-out loss (\S+)", done.stdout)) is None:
+        raise ScriptFailed(f"{recipe} has failed with {way}:\n{done.stderr}")
+    print(recipe, way, seed, found[0], *re.findall(r"(?m)^0\| stretto: (.*cheaper.*)", done.stderr), flush=True)
+    return float(found[1])
 
 
-def _compare(
-    train: Callable[[str, int, int], Sequence[float]], recipe: str, counts: list[int], seeds: int
-) -> list[str]:
-    runs = [[train(recipe, count, seed) for count in (1, *counts)] for seed in range(seeds)]
-    (alone, seconds, _), *joined = ([*map(median, zip(*column, strict=True))] for column in zip(*runs, strict=True))
-    spread = [
-        train(recipe, 1, seed)[0] for seed in range(seeds if recipe in _FINETUNINGS else max(seeds, _SEEDS_ALONE))
-    ]
-    cells = (
-        f"{loss:.4g} ({loss / alone - 1:+.1%}), {taken:.0f} s" + f", {summed:.0f} summed" * bool(summed)
-        for loss, taken, summed in joined
-    )
-    return [recipe, f"{alone:.4g}, {seconds:.0f} s", f"{min(spread):.4g} to {max(spread):.4g}", *cells]
+class _Losses:
+    """Makes the trainings that a file lacks."""
+
+    def __init__(self, data: Path, file: Path) -> None:
+        self._data = data
+        self._finished = FinishedRuns(file, Result)
+
+    def of(self, recipe: Recipe, way: str, seed: int = 0) -> float:
+        known = {(one.recipe, one.way, one.seed): one.loss for one in self._finished.all}
+        if (loss := known.get((recipe, way, seed))) is None:
+            loss = _train(self._data, recipe, WAYS[way], seed)
+            self._finished.add(Result(recipe, way, seed, loss))
+        return loss
+
+
+def _is_measured(recipe: Recipe, way: str) -> bool:
+    if way == "rounded":
+        return recipe.name != "batch_norm"  # Its slices would have other statistics.
+    return way in ("DDP", "epochs") or recipe.name in _WITH_ALL_WAYS
+
+
+def _make_table(title: str, recipes: Sequence[Recipe], ways: Sequence[str], losses: _Losses) -> Section:
+    rows = []
+    for recipe in recipes:
+        alone = [losses.of(recipe, ALONE, seed) for seed in range(3 if recipe.name in _WITH_THREE_SEEDS else 1)]
+        changes = (f"{losses.of(recipe, x) / alone[0] - 1:+.1%}" if _is_measured(recipe, x) else "" for x in ways)
+        spread = f"{min(alone):.4g} to {max(alone):.4g}" if len(alone) > 1 else ""
+        rows.append((recipe.name, f"{recipe.rate:g}", f"{alone[0]:.4g}", spread, *changes))
+    return Section(title=title, headers=("recipe", "rate", ALONE, "3 seeds", *ways), cells=tuple(rows))
 
 
 def main() -> None:
     parser = pages.make_parser(__doc__)
-    parser.add_argument("--recipes", nargs="+", choices=[*recipes.RECIPES, *_FINETUNINGS], default=[*recipes.RECIPES])
-    parser.add_argument("--divide", choices=["epochs", "steps"], default="epochs")
-    parser.add_argument("--machines", nargs="+", type=int, default=[2, 4, 8])
-    parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--data", type=Path, default=os.environ.get("STRETTO_DATA"))
-    parser.add_argument("--resume", type=Path, help="a folder that keeps each result, so that none is measured twice")
     options, where = pages.parse(parser), machine()
     if options.data is None:
         parser.error("name the folder of the data with --data")
-    names, counts, seeds = (["policy"], [2], 1) if options.quick else (options.recipes, options.machines, options.seeds)
-
-    @cache
-    def train(recipe: str, machines: int, seed: int) -> Sequence[float]:
-        if options.resume is None:
-            return _train(options.data, recipe, machines, seed, options.divide)
-        if not (kept := options.resume / f"{options.divide}-{recipe}-{machines}-{seed}.json").exists():
-            kept.write_text(json.dumps(_train(options.data, recipe, machines, seed, options.divide)))
-        return list(json.loads(kept.read_text()))
-
-    table = Section(
-        title="Held-out loss and time, in the same epochs",
-        about=f"Medians; seeds: {seeds}, and at least {_SEEDS_ALONE} for the range of a plain loop. "
-        "The copies share the cores, so the times show no speedup. "
-        "Shared steps sum their gradients for the stated number of steps, and are local steps after that.",
-        headers=("recipe", "alone", "alone, all seeds", *(f"{count} machines" for count in counts)),
-        cells=tuple(tuple(_compare(train, name, counts, seeds)) for name in names),
-    )
-    name = "joined" if options.divide == "epochs" else "joined-steps"
-    pages.write(options.folder, name, "What joined machines learn", "", [table], where)
+    losses = _Losses(options.data.resolve(), options.folder / "joined.jsonl")
+    if options.quick:
+        tables = [_make_table("", [Recipe("dense_tables", 0.7)], ["epochs"], losses)]
+    else:
+        tables = [
+            _make_table("Short trainings", SHORT, [*WAYS][1:], losses),
+            _make_table("20,000 steps or more", LONG, ["DDP", "epochs"], losses),
+        ]
+    pages.write(options.folder, "joined", "What joined machines learn", _ABOUT, tables, where)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""Ordinary trainings for one machine. This script knows nothing of Stretto: ``python recipes.py DATA RECIPE SEED``.
+"""Ordinary trainings for one machine, which know nothing of Stretto.
 
-The optimizers, their rates and their schedules are those of public recipes, and are not tuned. Models, batches and
-epochs are cut down so that a training takes less than a minute of one core.
+The optimizers, their rates and their schedules are those of public recipes; ``tuned.py`` has the best rates. Models,
+batches and epochs are cut down so that a training takes about a minute of one core, or less.
 """
 
 from __future__ import annotations
@@ -9,8 +9,9 @@ from __future__ import annotations
 import csv
 import gzip
 import math
-import sys
-import time
+import re
+import zlib
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cache
@@ -106,12 +107,17 @@ def _questions(folder: Path) -> tuple[Split, Split]:
     tokenizer = BertTokenizer.from_pretrained(_BERT)
 
     def split(name: str) -> Split:
-        with (folder / "banking77" / f"{name}.csv").open(encoding="utf-8", newline="") as file:
-            texts, labels = zip(*list(csv.reader(file))[1:], strict=True)
-        tokens = tokenizer(list(texts), padding="max_length", truncation=True, max_length=16, return_tensors="pt")
-        return tokens.input_ids, torch.tensor([*map(sorted(set(labels)).index, labels)])
+        texts, labels = _read_questions(folder, name)
+        tokens = tokenizer(texts, padding="max_length", truncation=True, max_length=16, return_tensors="pt")
+        return tokens.input_ids, labels
 
     return split("train"), split("test")
+
+
+def _read_questions(folder: Path, name: str) -> tuple[list[str], Tensor]:
+    with (folder / "banking77" / f"{name}.csv").open(encoding="utf-8", newline="") as file:
+        texts, labels = zip(*list(csv.reader(file))[1:], strict=True)
+    return list(texts), torch.tensor([*map(sorted(set(labels)).index, labels)])
 
 
 # Models
@@ -179,14 +185,14 @@ class _Muon(Optimizer):
     """Computes in float32. ``torch.optim.Muon`` uses bfloat16, in which many CPUs are very slow."""
 
     def __init__(self, parameters: Iterable[Tensor], lr: float, weight_decay: float) -> None:
-        super().__init__(parameters, {"lr": lr, "weight_decay": weight_decay})
+        super().__init__(parameters, {"lr": lr, "weight_decay": weight_decay, "momentum": 0.95})
 
     @torch.no_grad()
     def step(self, closure: Any = None) -> Any:
         (group,) = self.param_groups
         for p in group["params"]:
-            momentum = self.state[p].setdefault("momentum", torch.zeros_like(p)).lerp_(p.grad, 0.05)
-            update, aspect = p.grad.lerp(momentum, 0.95), p.shape[0] / p.shape[1]
+            momentum = self.state[p].setdefault("momentum", torch.zeros_like(p)).lerp_(p.grad, 1 - group["momentum"])
+            update, aspect = p.grad.lerp(momentum, group["momentum"]), p.shape[0] / p.shape[1]
             x = (update.T if aspect > 1 else update) / (update.norm() + 1e-7)
             for _ in range(5):
                 gram = x @ x.T
@@ -213,15 +219,10 @@ def bert(folder: Path) -> Training:
     return Training(model, [optimizer], _questions(folder), 16, 3, lambda step, steps: 1 - step / steps)
 
 
-def lstm(folder: Path, lr: float = 1e-3) -> Training:
+def lstm(folder: Path) -> Training:
     """Character LSTM: Adam at its default rate"""
     model = _Lstm()
-    return Training(model, [Adam(model.parameters(), lr, fused=True)], _plays(folder), 16, 1)
-
-
-def lstm_high(folder: Path) -> Training:
-    """The same LSTM at 8 times that rate"""
-    return lstm(folder, 8e-3)
+    return Training(model, [Adam(model.parameters(), 1e-3, fused=True)], _plays(folder), 16, 1)
 
 
 def batch_norm(folder: Path) -> Training:
@@ -342,19 +343,52 @@ def sparse_tables(_: Path) -> Training:
     return Training(model, [torch.optim.SparseAdam(model.parameters(), 0.02)], data, 256, 5, loss=loss)
 
 
-RECIPES: Final[dict[str, Callable[[Path], Training]]] = {
-    make.__name__: make
-    for make in (bert, lstm, lstm_high, batch_norm, muon, lora, gpt, adadelta, vae, policy, post_norm, sparse_tables)
-}
+def dense_tables(folder: Path) -> Training:
+    """The same with dense gradients and Adam, as most recommenders are written"""
+    training = sparse_tables(folder)
+    for table in training.model.children():
+        table.sparse = False  # type: ignore[assignment]
+    training.optimizers = [Adam(training.model.parameters(), 0.01, fused=True)]
+    return training
 
 
-def main(folder: str, recipe: str, seed: str) -> None:
-    torch.manual_seed(int(seed))
-    training = RECIPES[recipe](Path(folder))
-    began = time.monotonic()
-    training.run()
-    print(f"trained for {time.monotonic() - began:.1f} s to the held-out loss {training.held_out_loss():.5f}")
+def word2vec(folder: Path) -> Training:
+    """Word vectors with three negative samples, and SparseAdam"""
+    words = re.findall(r"[a-z']+", (folder / "shakespeare" / "input.txt").read_text().lower())
+    known = {word: number for number, (word, _) in enumerate(Counter(words).most_common(5999), 1)}
+    text, generator = torch.tensor([known.get(word, 0) for word in words]), torch.Generator().manual_seed(0)
+    pairs = text.unfold(0, 2, 1)[torch.randperm(len(text) - 1, generator=generator)]
+    rows = torch.cat([pairs, text[torch.randint(len(text), (len(pairs), 3), generator=generator)]], 1)
+    follows = torch.tensor([1.0, 0, 0, 0]).expand(len(rows), 4)
+
+    def loss(tables: nn.ModuleList, x: Tensor, y: Tensor) -> Tensor:
+        return functional.binary_cross_entropy_with_logits((tables[0](x[:, :1]) * tables[1](x[:, 1:])).sum(2), y)
+
+    model = nn.ModuleList(nn.Embedding(6000, 16, sparse=True) for _ in range(2))
+    for p in model.parameters():
+        nn.init.normal_(p, std=0.05)
+    data = (rows[10_000:], follows[10_000:]), (rows[:10_000], follows[:10_000])
+    return Training(model, [torch.optim.SparseAdam(model.parameters(), 0.01)], data, 256, 2, loss=loss)
 
 
-if __name__ == "__main__":
-    main(*sys.argv[1:])
+def bag(folder: Path) -> Training:
+    """A classifier of hashed words and pairs of words, as in fastText, with Adam"""
+
+    def encode(text: str) -> list[int]:
+        words = re.findall(r"\w+", text.lower())[:16]
+        numbers = [1 + zlib.crc32(x.encode()) % 8191 for x in (*words, *map(str.__add__, words, words[1:]))]
+        return numbers + [0] * (32 - len(numbers))
+
+    def split(name: str) -> Split:
+        texts, labels = _read_questions(folder, name)
+        return torch.tensor([*map(encode, texts)]), labels
+
+    table = nn.EmbeddingBag(8192, 32, padding_idx=0)
+    model = nn.Sequential(table, nn.Linear(32, 77))
+    nn.init.normal_(table.weight, std=0.05)
+    return Training(model, [Adam(model.parameters(), 0.01, fused=True)], (split("train"), split("test")), 32, 4)
+
+
+_NETWORKS: Final = (bert, lstm, batch_norm, muon, lora, gpt, adadelta, vae, policy, post_norm)
+_TABLES: Final = (sparse_tables, dense_tables, word2vec, bag)
+RECIPES: Final[dict[str, Callable[[Path], Training]]] = {make.__name__: make for make in (*_NETWORKS, *_TABLES)}

@@ -1,0 +1,88 @@
+"""Trains one recipe at a tuned learning rate, and prints its held-out loss. ``joined.py`` runs this script.
+
+    python tuned.py DATA RECIPE RATE EPOCHS SEED WAY
+
+RATE and EPOCHS are factors on those of the recipe. WAY is a key of :data:`WAYS`.
+"""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from benchmarks.learning.recipes import RECIPES, Training
+from stretto.collectives.tile_sum import add_payloads
+from stretto.core import native
+from stretto.hooks.gradient_messages import ReadGradients, WriteGradients
+from stretto.hooks.script.gradients import TiledGradients
+from stretto.hooks.script.momentum import orthogonalizes
+from stretto.hooks.shared.tiles import Precision, TileBucket
+from stretto.joined.protocol.sync.choosing import least_bits
+
+_MACHINES: Final = 4
+
+
+class _WithDdp(Training):
+    """Four ranks in one process have a batch each. Adam gets twice its rate, as is usual for such a batch."""
+
+    def run(self) -> None:
+        self.batch_size *= _MACHINES
+        for group in (group for optimizer in self.optimizers for group in optimizer.param_groups):
+            group["lr"] *= _MACHINES**0.5 if "betas" in group else 1
+        super().run()
+
+    def backward(self, x: Tensor, y: Tensor) -> None:
+        for inputs, targets in zip(x.chunk(_MACHINES), y.chunk(_MACHINES), strict=True):
+            (self.loss(self.model, inputs, targets) * len(inputs) / len(x)).backward()
+
+
+class _Rounded(Training):
+    """Four machines in one process have a slice each, and sum their gradients with the fewest bits of the default."""
+
+    def backward(self, x: Tensor, y: Tensor) -> None:
+        precision = Precision(least_bits(1, orthogonalizes=any(map(orthogonalizes, self.optimizers))))
+        payloads = []
+        for inputs, targets in zip(x.chunk(_MACHINES), y.chunk(_MACHINES), strict=True):
+            self.model.zero_grad()
+            super().backward(inputs, targets)
+            gradients = TiledGradients(self.optimizers, native.library())
+            whole = TileBucket(sum(gradients.tiles, ()), precision)
+            payloads.append(torch.empty(whole.stop, dtype=torch.uint8))
+            for bucket in range(len(gradients.tiles)):
+                gradients.write(payloads[-1], WriteGradients(0, precision, bucket), len(inputs) / len(x))
+        total = payloads[0].clone()
+        if len(payloads) > 1:
+            add_payloads(payloads, whole, total)
+        gradients.read(total, ReadGradients(0, precision, 1.0))
+
+
+class _WithOwnGradients(Training):
+    """Sets ``.grad`` itself. So shared steps cannot all-reduce, and are local steps, as on a link that is too slow."""
+
+    def backward(self, x: Tensor, y: Tensor) -> None:
+        trained = [p for p in self.model.parameters() if p.requires_grad]
+        for p, gradient in zip(trained, torch.autograd.grad(self.loss(self.model, x, y), trained), strict=True):
+            p.grad = gradient
+
+
+WAYS: Final = {"plain": Training, "ddp": _WithDdp, "rounded": _Rounded, "own_gradients": _WithOwnGradients}
+
+
+def main(folder: str, recipe: str, rate: str, epochs: str, seed: str, way: str) -> None:
+    torch.manual_seed(int(seed))
+    training = WAYS[way](**vars(RECIPES[recipe](Path(folder))))
+    training.epochs *= int(epochs)
+    for group in (group for optimizer in training.optimizers for group in optimizer.param_groups):
+        group["lr"] *= float(rate)
+    if training.schedule(99, 100) == 1:  # Without a falling rate, the final loss would be mostly noise.
+        training.schedule = lambda step, steps: min(1, 2 * (1 - step / steps))
+    training.run()
+    print(f"held-out loss {training.held_out_loss():.5f}")
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
