@@ -71,7 +71,7 @@ def _make_trainer(setting: Setting, data: Path, folder: Path) -> Trainer:
 def main(setting: Setting, data: Path, folder: Path) -> None:
     folder.mkdir(exist_ok=True)
     if setting.task.work == PLAIN:
-        train_plain.train(setting.task, folder)
+        train_plain.train(setting, folder)
         return
     trainer, host = _make_trainer(setting, data, folder), int(folder.name)
     trainer.add_callback(_Watch(trainer, setting, folder))
