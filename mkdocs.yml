@@ -1,5 +1,5 @@
 site_name: Stretto
-site_description: Distributed PyTorch training on ordinary machines and networks
+site_description: Fault-tolerant data-parallel training for unchanged PyTorch scripts, on spot machines and slow networks
 docs_dir: docs
 site_dir: site
 theme:
@@ -21,23 +21,15 @@ nav:
       - tutorial.md
       - how-to/forecast-the-gain.md
       - how-to/join-machines.md
+      - how-to/join-gpus-notebooks-and-clusters.md
       - how-to/train-on-rented-machines.md
       - how-to/watch-machines.md
       - how-to/troubleshoot.md
-      - details/joined-machines.md
-  - More on joined machines:
-      - details/joined-data.md
-      - details/shared-steps.md
-      - details/slices.md
-      - details/accumulating-loops.md
-      - details/divided-work.md
-      - details/restarted-loops.md
-      - details/joined-history.md
-      - details/joined-model.md
-      - details/joined-runs.md
-      - details/joined-backups.md
+      - details/how-the-work-is-divided.md
+      - details/whether-you-get-the-same-model.md
+      - details/when-machines-fail.md
+      - details/limits.md
       - details/joined-programs.md
-      - details/joined-simulation.md
   - Scripts that call Stretto:
       - how-to/write-a-script.md
       - how-to/use-a-training-framework.md
@@ -93,6 +85,7 @@ nav:
       - architecture.md
       - design.md
       - hooks-and-patches.md
+      - details/joined-simulation.md
       - releasing.md
 plugins:
   - search

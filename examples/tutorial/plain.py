@@ -25,9 +25,16 @@ images, labels = rows[:, :64].reshape(-1, 1, 8, 8) / 16, rows[:, 64]
 train_loader = DataLoader(TensorDataset(images[:1437], labels[:1437]), batch_size=32, shuffle=True)
 test_images, test_labels = images[1437:], labels[1437:]
 
+
+class Pause(nn.Module):
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        time.sleep(args.sleep * len(x) / 32 if x.requires_grad else 0)
+        return x
+
+
 torch.manual_seed(0)
 features = nn.Sequential(nn.Conv2d(1, 32, 3, padding=1), nn.ReLU(), nn.Conv2d(32, 64, 3, padding=1), nn.ReLU())
-model = nn.Sequential(features, nn.Flatten(), nn.Linear(64 * 8 * 8, 10))
+model = nn.Sequential(features, nn.Flatten(), nn.Linear(64 * 8 * 8, 10), Pause())
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 
 for epoch in range(args.epochs):
@@ -35,7 +42,6 @@ for epoch in range(args.epochs):
         F.cross_entropy(model(x), y).backward()
         optimizer.step()
         optimizer.zero_grad()
-        time.sleep(args.sleep)
 
     with torch.no_grad():
         scores = model(test_images)

@@ -28,7 +28,7 @@ def blocks(text: str, languages: str) -> list[str]:
 def test_each_page_is_named_by_its_title_and_is_in_the_navigation() -> None:
     navigation = (ROOT / "mkdocs.yml").read_text(encoding="utf-8")
     for path in PAGES:
-        assert TEXTS[path].partition("\n")[0].lower() == f"# {path.stem.replace('-', ' ')}"
+        assert TEXTS[path].partition("\n")[0].lower().replace(",", "") == f"# {path.stem.replace('-', ' ')}"
         assert f" {path.relative_to(DOCS)}\n" in navigation
 
 

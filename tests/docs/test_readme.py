@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.finished_runs import FinishedRuns
-from benchmarks.headline.settings import ALONE, DDP, JOINED, TORCHFT
+from benchmarks.headline.settings import ALONE, DDP, JOINED, SLOW, TORCHFT
 from benchmarks.headline.trainings import Result, Training
 from stretto.launch.local import run_agents
 
@@ -32,7 +32,7 @@ AFTER = (
 @pytest.mark.network
 @pytest.mark.usefixtures("forked_agents")
 def test_the_quick_start_trains_in_two_agents(tmp_path: Path) -> None:
-    (quick,) = re.findall(r"```python\n(.*?)```", README.read_text(encoding="utf-8"), re.DOTALL)
+    _, quick = re.findall(r"```python\n(.*?)```", README.read_text(encoding="utf-8"), re.DOTALL)
     script, said = tmp_path / "train.py", list[str]()
     script.write_text(BEFORE + quick + AFTER)
     assert run_agents([sys.executable, str(script)], 2, environ={"STRETTO_SUMMARY": "1"}, on_line=said.append) == 0
@@ -88,19 +88,15 @@ def test_the_speedups_of_shared_steps_are_the_measured_ones_and_near_their_forec
         assert [result.forecast, result.estimate] == pytest.approx([speedup] * 2, rel=0.15)
 
 
-def describe_speedup(result: Result | None, alone: Result) -> str:
-    if result is None:
-        return "not run"
-    change = f"{result.loss / alone.loss - 1:+z.1%}".replace("-", "\N{MINUS SIGN}")
-    return f"{alone.seconds / result.seconds:.1f}\N{MULTIPLICATION SIGN} ({change})"
-
-
 def test_the_speedups_follow_from_the_measurements() -> None:
-    shown = re.findall(r"^\| (\d hosts.*?) \| (.*) \|$", README.read_text(encoding="utf-8"), re.M)
-    assert shown
-    for title, cells in shown:
-        alone, *others = headline_rows()[title]
-        assert cells == " | ".join(describe_speedup(one, alone) for one in others)
+    trainings = FinishedRuns(README.parent / "benchmarks/headline/results/beside-ddp.jsonl", Training).all
+    seconds = {(bool(x.setting.task.work), x.setting.system, x.setting.link): x.result.seconds for x in trainings}
+    shown = re.findall(r"^\| (Plain loop|`Trainer`), (.*?) \| (\S+). \| (\S+). \|$", README.read_text("utf-8"), re.M)
+    assert len(shown) == 4
+    for name, link, *cells in shown:
+        is_plain = name == "Plain loop"
+        alone = seconds[is_plain, ALONE, SLOW]
+        assert cells == [f"{alone / seconds[is_plain, system, link]:.1f}" for system in (JOINED, DDP)]
 
 
 def test_the_counts_of_public_programs_are_those_of_their_page() -> None:

@@ -17,7 +17,7 @@ from tempfile import TemporaryDirectory
 
 import psutil
 import pytest
-from support import private_ray
+from support import private_ray, recipes
 from support.forked import ForkedPopen
 from support.launched_scripts import wait_until
 from support.network_namespaces import only_loopback
@@ -126,10 +126,11 @@ wait
 """
 
 
-@pytest.mark.proof
-@pytest.mark.skipif(os.getuid() != 0 or not shutil.which("slurmctld"), reason="needs root and Debian's slurm-wlm")
-def test_slurm(tmp_path: Path) -> None:
-    """One node with its own controller: a step, and a batch script with two steps at once, a plain process, and MPI."""
+@pytest.fixture
+def slurm(tmp_path: Path) -> Iterator[dict[str, str]]:
+    """One node with its own controller. Yields the environment of its commands."""
+    if os.getuid() != 0 or not shutil.which("slurmctld"):
+        pytest.skip("needs root and Debian's slurm-wlm")
     here, config = socket.gethostname(), tmp_path / "slurm.conf"
     for name in ("state", "spool", "munge"):
         (tmp_path / name).mkdir(mode=0o755)
@@ -161,25 +162,41 @@ def test_slurm(tmp_path: Path) -> None:
         ):
             assert time.monotonic() < until, (tmp_path / "ctld.log").read_text() + (tmp_path / "d.log").read_text()
             time.sleep(0.2)
-        command = ("srun", "-n", "2", "--overcommit", sys.executable)
-        check_training(tmp_path, command, 2, SLURM_CONF=str(config))
-        mpirun = shutil.which("mpirun", path=str(Path(sys.executable).parent))
-        agents = {"a": 2, "b": 2, "alone": 1} | ({"mpirun": 2} if mpirun else {})
-        for name in agents:
-            (tmp_path / name).mkdir()
-        script = BATCH_SCRIPT.format(python=sys.executable, folder=tmp_path, mpirun=mpirun or "")
-        root = {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
-        said = tmp_path / "said"
-        subprocess.run(
-            ["sbatch", "-W", "-n", "2", "--overcommit", "-o", said],
-            input=script,
-            env=ask | root,
-            text=True,
-            check=False,
-        )
-        found = {name: [path.read_text() for path in (tmp_path / name).iterdir()] for name in agents}
-        assert {name: len(lines) for name, lines in found.items()} == agents, said.read_text()
-        assert all(f"of {agents[name]} by" in line for name, lines in found.items() for line in lines), found
+        yield ask
+
+
+@pytest.mark.proof
+def test_slurm(slurm, tmp_path: Path) -> None:
+    """A step, and a batch script with two steps at once, a plain process, and MPI."""
+    command = ("srun", "-n", "2", "--overcommit", sys.executable)
+    check_training(tmp_path, command, 2, SLURM_CONF=slurm["SLURM_CONF"])
+    mpirun = shutil.which("mpirun", path=str(Path(sys.executable).parent))
+    agents = {"a": 2, "b": 2, "alone": 1} | ({"mpirun": 2} if mpirun else {})
+    for name in agents:
+        (tmp_path / name).mkdir()
+    script = BATCH_SCRIPT.format(python=sys.executable, folder=tmp_path, mpirun=mpirun or "")
+    root = {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
+    said = tmp_path / "said"
+    subprocess.run(
+        ["sbatch", "-W", "-n", "2", "--overcommit", "-o", said],
+        input=script,
+        env=slurm | root,
+        text=True,
+        check=False,
+    )
+    found = {name: [path.read_text() for path in (tmp_path / name).iterdir()] for name in agents}
+    assert {name: len(lines) for name, lines in found.items()} == agents, said.read_text()
+    assert all(f"of {agents[name]} by" in line for name, lines in found.items() for line in lines), found
+
+
+@pytest.mark.proof
+def test_the_manuals_slurm_job_joins_its_tasks(slurm, tmp_path):
+    """Both tasks run on the one node."""
+    (tmp_path / "job").write_text(
+        recipes.find("#SBATCH").replace("--nodes=3 --ntasks-per-node=1 --gpus-per-node=1", "")
+    )
+    line = "sbatch --wait --ntasks=2 --overcommit --output=said job; cat said"
+    recipes.check(recipes.start(line, tmp_path, SLURM_CONF=slurm["SLURM_CONF"]), tmp_path)
 
 
 def listens(port: int) -> bool:
