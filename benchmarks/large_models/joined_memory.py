@@ -53,7 +53,8 @@ for step, x in enumerate(torch.utils.data.DataLoader(torch.randn(4 * int(sys.arg
         time.sleep(20)
 """
 TENSOR_NUMEL: Final = 4_000_000
-STEPS: Final = 44
+STEPS: Final = {8: 44, 100: 44, 400: 20}
+"""By millions of weights."""
 STRATEGIES: Final = {"4 bits": "allreduce(codec=scaled_int4)", "exact": "allreduce"}
 _SAMPLE_SECONDS: Final = 0.05
 
@@ -99,7 +100,7 @@ def _measure(weights: int, names: Sequence[str]) -> list[tuple[str, ...]]:
     rows = []
     for name in names:
         join = [sys.executable, "-m", "stretto", "join", "--local=2", f"--strategy={STRATEGIES[name]}", "--"]
-        samples = _watch([*join, *script, "{machine}", str(STEPS)], is_joined=True)
+        samples = _watch([*join, *script, "{machine}", str(STEPS[weights // 10**6])], is_joined=True)
         sizes = (alone, median(samples) - alone, max(samples) - alone)
         rows.append((f"{weights // 10**6} M", name, *(f"{size / 1e9:.2f}" for size in sizes)))
         print(rows[-1], flush=True)
