@@ -18,5 +18,5 @@ def test_the_site_is_built_without_a_broken_link(tmp_path: Path) -> None:
     built = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert built.returncode == 0, built.stderr
     first = (tmp_path / "index.html").read_text()
-    assert "Distributed PyTorch training" in first
+    assert "Fault-tolerant data-parallel training" in first
     assert 'id="agentprepare"' in (tmp_path / "reference" / "training" / "index.html").read_text()

@@ -52,7 +52,7 @@ def begin(monkeypatch):
         shares = [weights.config.shares]
         while len(shares) < 3 and not starting.check([], [Participant(0, 2, report)], None):
             shares.append(weights.config.shares)
-        return shares, "\n".join(said)
+        return shares, "\n".join(map(str, said))
 
     return run
 
