@@ -109,6 +109,8 @@ class FileLines(BlockSource):
             block = file.read(_BLOCK)
             if len(block) == _BLOCK:
                 block += file.readline()
+            if self._was_rewritten(file):  # (since the last check, so that this block is from the middle of new lines)
+                return
             complete, line = block[: block.rfind(b"\n") + 1], block[block.rfind(b"\n") + 1 :]
             settled = line == begun and time.monotonic() - unchanged_since > _SETTLED
             if complete or (line and replaced and settled):
