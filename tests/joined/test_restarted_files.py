@@ -119,17 +119,18 @@ def test_what_a_script_writes_before_it_has_caught_up_replaces_no_file(resume, d
     before, ended = resume(division)
     assert ended.code == 0 and read_best() == before
     assert torch.load("out-0/last.pt") == 8 and "'out-0/third.pt' is not what the run has saved" in ended.said
+    # If the lead passes to machine 1, its archive is copied here too.
     undone = list(Path("out-0", ARCHIVE).glob("*/while-catching-up/best.pt"))
-    assert len(undone) == (division == "--divide=epochs"), "there, the script has trained that model"
+    assert bool(undone) == (division == "--divide=epochs"), "there, the script has trained that model"
     assert Path("out-0", ARCHIVE).exists() == (division == "--divide=epochs")
     assert Path("out-0/log").read_text().split()[-1] == "8", "a file that the script holds open stays its own"
 
 
 def test_a_file_that_it_replaces_afterward_without_its_past_is_kept_and_named(resume):
     before, ended = resume("--strategy=allreduce", improves_in=7, reads_more=True)
-    [archive] = Path("out-0", ARCHIVE).iterdir()
     for path in Path().glob("out-0/best.*"):
-        assert (archive / path.name).read_bytes() == before[path] != path.read_bytes()
+        kept = {copy.read_bytes() for copy in Path("out-0", ARCHIVE).glob(f"*/{path.name}")}
+        assert kept == {before[path]} and path.read_bytes() != before[path]
     assert ended.code == 0 and f"{ARCHIVE}: 'best.pkl', 'best.pt'," in ended.said
 
 
