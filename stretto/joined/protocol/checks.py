@@ -16,8 +16,8 @@ _SAME_FROZEN: Final = (
     "load it in the same dtype everywhere. If the script computes or draws them, save them once, and let "
     "all machines load that file"
 )
-_BYTES_FOR_ALL_REDUCE: Final = 8
-"""For each weight in the first round: its value, and the rank's copy of its initial one. Later rounds need half."""
+_BYTES_FOR_ALL_REDUCE: Final = 11
+"""The most that was measured: a weight in the first round, the rank's copy of its initial one, and exact gradients."""
 _BYTES_FOR_LOCAL_STEPS: Final = 22
 """The most that was measured: the present and the shared weights, the momentum, and the state for a newcomer."""
 
