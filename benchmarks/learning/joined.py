@@ -2,7 +2,7 @@
 
     python -m benchmarks.learning.joined --data FOLDER
 
-The folder holds fashion-mnist/, shakespeare/ and banking77/. The program takes about two hours. Each finished training
+The folder holds fashion-mnist/, shakespeare/ and banking77/. It takes about three hours. Each finished training
 is a line of joined.jsonl, and is not repeated. Delete that file after a change.
 """
 
@@ -54,12 +54,16 @@ WAYS: Final = {
     "DDP": Way("ddp"),
     "epochs": Way(options=("--local=4", "--divide=epochs")),
     "local steps": Way("own_gradients", ("--local=4", "--divide=steps")),
+    "8 bits": Way(options=("--local=4", "--strategy=allreduce(codec=scaled_int8)")),
+    "4 bits": Way(options=("--local=4", "--strategy=allreduce(codec=scaled_int4)")),
 }
+_MUON_REGRESSION: Final = Recipe("muon_regression", 8)
 SHORT: Final = (
     Recipe("bert", 2),
     Recipe("lora", 30),
     Recipe("gpt", 8),
     Recipe("muon", 1),
+    _MUON_REGRESSION,
     Recipe("lstm", 8),
     Recipe("post_norm", 1),
     Recipe("batch_norm", 10),
@@ -69,20 +73,26 @@ SHORT: Final = (
     Recipe("dense_tables", 0.7),
     Recipe("word2vec", 2),
     Recipe("bag", 2),
+    Recipe("tabular", 8),
 )
-LONG: Final = (Recipe("gpt", 8, 8), Recipe("lstm", 4, 11), Recipe("vae", 1, 11))
+LONG: Final = (Recipe("gpt", 8, 8), Recipe("lstm", 4, 11), Recipe("vae", 2, 11))
 _WITH_ALL_WAYS: Final = ("lstm", "post_norm", "sparse_tables")
 """Only these also run with local steps, which take the most time."""
-_WITH_THREE_SEEDS: Final = ("lora",)
+_WITH_THREE_SEEDS: Final = {
+    Recipe("bert", 2): ("rounded",),
+    Recipe("lora", 30): ("rounded",),
+    _MUON_REGRESSION: ("8 bits", "4 bits"),
+}
+"""The recipes that rounding seems to harm, with the ways that are repeated."""
 _ABOUT: Final = (
     "Held-out losses of the tiny models in `recipes.py`, and their change against the script alone with the same seed. "
-    "`rate` is the factor on the recipe's learning rate. For the short trainings, it is from a coarse search for the "
-    "script alone. The long ones have the same rate or a lower one. All schedules fall at the end.\n\n"
+    "`rate` is the factor on the recipe's learning rate. The last table shows that it suits the script alone. "
+    "All schedules fall at the end.\n\n"
     "There are four machines. `rounded`: replicas in one process compute a slice of each "
     "batch, and round their gradients and the sum to 4 bits, or to 8 with Muon. `DDP`: ranks in one process have a "
     "batch each, and Adam has twice its rate. `epochs`: `stretto join --local 4 --divide epochs`. `local steps`: the "
     "same with `--divide steps`, for a script whose gradients cannot be all-reduced. A slow network would lengthen the "
-    "interval of these last ways, which costs quality."
+    "interval of these two ways, which costs quality. `8 bits` and `4 bits`: `stretto join --local 4` with that codec."
 )
 
 
@@ -115,18 +125,39 @@ class _Losses:
 
 def _is_measured(recipe: Recipe, way: str) -> bool:
     if way == "rounded":
-        return recipe.name != "batch_norm"  # Its slices would have other statistics.
+        # Slices of the first would have other statistics. The matrices of the second are too small to be rounded.
+        return recipe.name not in ("batch_norm", "tabular")
     return way in ("DDP", "epochs") or recipe.name in _WITH_ALL_WAYS
 
 
 def _make_table(title: str, recipes: Sequence[Recipe], ways: Sequence[str], losses: _Losses) -> Section:
     rows = []
     for recipe in recipes:
-        alone = [losses.of(recipe, ALONE, seed) for seed in range(3 if recipe.name in _WITH_THREE_SEEDS else 1)]
-        changes = (f"{losses.of(recipe, x) / alone[0] - 1:+.1%}" if _is_measured(recipe, x) else "" for x in ways)
-        spread = f"{min(alone):.4g} to {max(alone):.4g}" if len(alone) > 1 else ""
-        rows.append((recipe.name, f"{recipe.rate:g}", f"{alone[0]:.4g}", spread, *changes))
-    return Section(title=title, headers=("recipe", "rate", ALONE, "3 seeds", *ways), cells=tuple(rows))
+        alone = losses.of(recipe, ALONE)
+        changes = (f"{losses.of(recipe, x) / alone - 1:+.1%}" if _is_measured(recipe, x) else "" for x in ways)
+        rows.append((recipe.name, f"{recipe.rate:g}", f"{alone:.4g}", *changes))
+    return Section(title=title, headers=("recipe", "rate", ALONE, *ways), cells=tuple(rows))
+
+
+def _compare_seeds(losses: _Losses) -> Section:
+    rows = []
+    for recipe, ways in _WITH_THREE_SEEDS.items():
+        alone = [losses.of(recipe, ALONE, seed) for seed in range(3)]
+        rows.append((recipe.name, ALONE, *(f"{loss:.4g}" for loss in alone)))
+        for way in ways:
+            changes = (f"{losses.of(recipe, way, seed) / loss - 1:+.1%}" for seed, loss in enumerate(alone))
+            rows.append((recipe.name, way, *changes))
+    return Section(title="Rounding, by seed", headers=("recipe", "way", "0", "1", "2"), cells=tuple(rows))
+
+
+def _compare_rates(losses: _Losses) -> Section:
+    rows = []
+    for recipe in (*SHORT, *LONG):
+        others = (losses.of(recipe._replace(rate=factor * recipe.rate), ALONE) for factor in (0.5, 2))
+        changes = (f"{loss / losses.of(recipe, ALONE) - 1:+.1%}" for loss in others)
+        rows.append((f"{recipe.name}, long" if recipe in LONG else recipe.name, f"{recipe.rate:g}", *changes))
+    headers = ("recipe", "rate", "half the rate", "twice the rate")
+    return Section(title="The script alone at other rates", headers=headers, cells=tuple(rows))
 
 
 def main() -> None:
@@ -140,8 +171,10 @@ def main() -> None:
         tables = [_make_table("", [Recipe("dense_tables", 0.7)], ["epochs"], losses)]
     else:
         tables = [
-            _make_table("Short trainings", SHORT, [*WAYS][1:], losses),
+            _make_table("Short trainings", SHORT, ["rounded", "DDP", "epochs", "local steps"], losses),
             _make_table("20,000 steps or more", LONG, ["DDP", "epochs"], losses),
+            _compare_seeds(losses),
+            _compare_rates(losses),
         ]
     pages.write(options.folder, "joined", "What joined machines learn", _ABOUT, tables, where)
 

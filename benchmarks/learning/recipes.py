@@ -324,6 +324,37 @@ def post_norm(_: Path) -> Training:
     return Training(model, [AdamW(model.parameters(), 6e-3, fused=True)], data, 8, 1, schedule, max_norm=1)
 
 
+def _squared_error(model: nn.Module, x: Tensor, y: Tensor) -> Tensor:
+    return functional.mse_loss(model(x)[:, 0], y)
+
+
+def _cosine(step: int, steps: int) -> float:
+    return (1 + math.cos(math.pi * step / steps)) / 2
+
+
+def muon_regression(_: Path) -> Training:
+    """A smooth function, fitted with Muon. The targets have no noise that could hide rounding errors"""
+    x = 2 * torch.rand(10240, 3, generator=torch.Generator().manual_seed(0)) - 1
+    y = (3 * x[:, 0]).sin() * (2 * x[:, 1]).cos() + (3 * x[:, 0] * x[:, 2]).tanh()
+    model = nn.Sequential(nn.Linear(3, 64))
+    for outputs in 64, 64, 1:
+        model.extend([nn.SiLU(), nn.Linear(64, outputs)])
+    hidden = _matrices(model)[1:-1]
+    optimizers = [_Muon(hidden, 0.02, 0), Adam(_trained(model, hidden), 3e-3)]
+    return Training(model, optimizers, ((x[:8192], y[:8192]), (x[8192:], y[8192:])), 256, 16, _cosine, _squared_error)
+
+
+def tabular(_: Path) -> Training:
+    """A regression on three embedded categories, with AdamW and only 600 steps. No default was chosen on it"""
+    generator = torch.Generator().manual_seed(0)
+    x = torch.randint(200, (5840, 3), generator=generator)
+    a, b, c = torch.randn(200, generator=generator)[x].T
+    y = a * b + c + 0.1 * torch.randn(len(x), generator=generator)
+    model = nn.Sequential(nn.Embedding(200, 8), nn.Flatten(), nn.Linear(24, 64), nn.ReLU(), nn.Linear(64, 1))
+    data = (x[:3840], y[:3840]), (x[3840:], y[3840:])
+    return Training(model, [AdamW(model.parameters(), 0.01)], data, 32, 5, _cosine, _squared_error)
+
+
 def sparse_tables(_: Path) -> Training:
     """Matrix factorization of synthetic ratings with SparseAdam. Most rows are rarely used"""
     generator, count = torch.Generator().manual_seed(7), 110_000
@@ -389,6 +420,6 @@ def bag(folder: Path) -> Training:
     return Training(model, [Adam(model.parameters(), 0.01, fused=True)], (split("train"), split("test")), 32, 4)
 
 
-_NETWORKS: Final = (bert, lstm, batch_norm, muon, lora, gpt, adadelta, vae, policy, post_norm)
-_TABLES: Final = (sparse_tables, dense_tables, word2vec, bag)
+_NETWORKS: Final = (bert, lstm, batch_norm, muon, lora, gpt, adadelta, vae, policy, post_norm, muon_regression)
+_TABLES: Final = (sparse_tables, dense_tables, word2vec, bag, tabular)
 RECIPES: Final[dict[str, Callable[[Path], Training]]] = {make.__name__: make for make in (*_NETWORKS, *_TABLES)}

@@ -81,7 +81,7 @@ def main(folder: str, recipe: str, rate: str, epochs: str, seed: str, way: str) 
     if training.schedule(99, 100) == 1:  # Without a falling rate, the final loss would be mostly noise.
         training.schedule = lambda step, steps: min(1, 2 * (1 - step / steps))
     training.run()
-    print(f"held-out loss {training.held_out_loss():.5f}")
+    print(f"held-out loss {training.held_out_loss():.6g}")
 
 
 if __name__ == "__main__":

@@ -82,7 +82,7 @@ def count_bytes(offer: Gradients) -> dict[int, int]:
 
 
 def least_bits(turns: int, *, orthogonalizes: bool) -> int:
-    """``turns``: the all-reduces of a step. With Muon, 4 bits have raised the loss of a regression by up to a half."""
+    """``turns``: the all-reduces of a step. With Muon, 4 bits raised the loss of a regression by 30% or more."""
     return 8 if turns > _MAX_ROUNDINGS or orthogonalizes else LEAST_BITS
 
 
