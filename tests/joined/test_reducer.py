@@ -11,10 +11,11 @@ from stretto.hooks.gradient_messages import Gradients, Overlap, ScalerState
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Cause
 from stretto.hooks.shared.tiles import Tiles
+from stretto.joined.protocol.replicas import ReplicaProgress, ReplicaState
 from stretto.joined.protocol.run_state import RunState
-from stretto.joined.protocol.status import Status
+from stretto.joined.protocol.status import Report, Status
 from stretto.joined.protocol.sync.link_monitor import LinkMonitor
-from stretto.joined.protocol.sync.reducer import GradientReducer
+from stretto.joined.protocol.sync.reducer import GradientReducer, _needs_round
 
 OFFER = Gradients(global_step=0, tiles=(((Tiles(256, 512, 64),),),), fraction=0.5, norm=1.0, seconds=5.0)
 """It has 32 MiB."""
@@ -115,6 +116,13 @@ def test_muon_gets_4_bits_only_if_the_user_names_them(strategy, bits):
     for _ in range(6):
         machines.step(*[{"orthogonalizes": True}] * 2)
     assert machines.bits == [bits] * 6
+
+
+@pytest.mark.parametrize(("kind", "gets_round"), [(ReplicaState.FAST_FORWARDING, True), (ReplicaState.SPARE, False)])
+def test_a_script_that_the_last_round_could_not_admit_gets_a_round_of_its_own(kind, gets_round):
+    state = RunState(round=1, replicas={1: ReplicaProgress(state=kind)})
+    waiting = Status(label=1, machine=1, state="waiting", report=Report(steps=1))
+    assert _needs_round(state, state, [waiting]) == gets_round
 
 
 def test_a_whole_batch_changes_nothing_for_the_machines_that_slice_another_one():

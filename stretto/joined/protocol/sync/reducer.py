@@ -18,7 +18,7 @@ from stretto.joined.protocol import events
 from stretto.joined.protocol.attendance import can_catch_up, find_done, is_active
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.ports import GradientBuffer, Group, Host, Script
-from stretto.joined.protocol.replicas import ReplicaEvent
+from stretto.joined.protocol.replicas import ReplicaEvent, ReplicaState
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Status
 from stretto.joined.protocol.sync import contributions
@@ -302,5 +302,8 @@ def _waits_for_admission(status: Status, state: RunState) -> bool:
         return status.sees_newcomer
     if status.global_step > state.all_reduce.step or not can_catch_up(report, status.global_step, state):
         return False
+    # A loop that saves or evaluates more often than once in an interval has no regular round, and its own admit nobody.
+    if state.of(status.machine).state is ReplicaState.FAST_FORWARDING:
+        return True
     # A spare has fast-forwarded through just one interval, and can wait for the regular round.
     return report.is_first or report.steps > state.cadence.interval
