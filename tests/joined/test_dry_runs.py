@@ -131,7 +131,7 @@ def test_an_error_takes_the_place_of_the_forecast(plan, script, options, code, e
     assert error in plan(script, options=options, code=code)["error"]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, among="13")  # (it has a micro-batch for two machines, but not for four)
 @pytest.mark.parametrize("seed", range(1, 25))
 def test_the_forecast_names_the_division_that_the_run_chooses(plan, join, seed):
     machines = 2 if generated_scripts.draw(seed).machines == 2 else 4

@@ -148,7 +148,7 @@ class LossCheck:
     @property
     def _may_get_slices(self) -> bool:
         training = self._controller.training
-        return training.division.cuts_batches or training.recipe.micro_batches < max(2, training.machines)
+        return training.division.cuts_batches or training.may_lack_micro_batches
 
     def _end_batch(self) -> None:
         if self._turn and self._watcher.trace is not None:

@@ -29,6 +29,11 @@ class ScriptTraining:
         self.deviation: Reason | None = None
 
     @property
+    def may_lack_micro_batches(self) -> bool:
+        """Whether a step may have fewer than there are machines. A dry run forecasts for more machines than it has."""
+        return self._settings.is_dry_run or self.recipe.micro_batches < max(2, self.machines)
+
+    @property
     def wanted_division(self) -> RankDivision:
         """The division that suits what is known so far. If the rank has another one, the run restarts the commands."""
         return choose_division(self._settings, self.recipe, is_complete=False)
