@@ -109,8 +109,9 @@ class _TermReference:
         return not self.is_masked and term.size * self._samples != self._size * samples
 
     def list_free_factors(self, term: Term) -> list[float | None]:
+        """One that is not finite spoils the sum of all slices, as it would the whole batch, and is not compared."""
         pairs = zip(term.factors, self._factors, strict=True)
-        return [value if factor.power == 0 else None for value, factor in pairs]
+        return [value if factor.power == 0 and math.isfinite(value) else None for value, factor in pairs]
 
     def find_divisors(self, term: Term, samples: int) -> list[_Divisor]:
         found = [(value, tested, 1) for value, tested in zip(term.counts, self._counts, strict=True)]
@@ -148,7 +149,7 @@ class _Factor:
     def update(self, value: float, samples: int, items: float) -> None:
         before, samples_before, items_before = self._last
         self._last = (value, samples, items)
-        if not (value and before):
+        if not all(x and math.isfinite(x) for x in (value, before)):
             return
         growths = [samples / samples_before, *([items / items_before] if items and items_before else [])]
         fitting = [power for power in (1, -1) if any(_is_close((before / value) ** power, one) for one in growths)]
