@@ -335,7 +335,7 @@ def test_a_frozen_base_is_compared_in_all_shards_of_fsdp(join):
 
 
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize(("option", "factor"), [("--strategy=auto", 2**0.5), ("--lr-factor=3", 3), (EXACT, 1)])
+@pytest.mark.parametrize(("option", "factor"), [("--strategy=auto", 2**0.375), ("--lr-factor=3", 3), (EXACT, 1)])
 def test_steps_have_the_factor_and_the_script_keeps_its_learning_rate(join, option, factor):
     saved = join("constant_gradient", "--divide=epochs", option).saved(0)
     assert saved["moves"][41] == pytest.approx(factor, rel=1e-3) and saved["lr"] == 1

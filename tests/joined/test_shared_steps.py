@@ -70,7 +70,9 @@ def test_the_all_reduce_trains_the_model_of_one_machine(share, loop, arguments):
     assert ended.code == 0 and ended.has_one_model(3) and "will not be" not in ended.said
     assert SAME_MODEL in ended.said
     assert_same_training(joined := ended.saved(0), expected)
-    assert len(samples_of(joined)) < 0.45 * len(samples_of(expected))
+    # Each worker loads two batches ahead. These stay whole, since the loss has not been tested by then.
+    read_ahead = 2 * 7 * arguments.get("workers", 0)
+    assert len(samples_of(joined)) - read_ahead < 0.45 * (len(samples_of(expected)) - read_ahead)
     assert joined.get("logged", []) == pytest.approx(expected.get("logged", []), abs=1e-4)
     assert joined.get("cached") == expected.get("cached")
 
@@ -214,10 +216,13 @@ def test_the_page_has_the_losses_of_the_script_alone(share, monkeypatch, loop, a
     monkeypatch.setenv("STRETTO_TRACE", "events.jsonl")
     assert share(loop, ALL_REDUCE, machines=3, **arguments).code == 0
     page = read_page()
-    assert page.joined.now.fidelity == ("unchecked" if loop == "plain" else "exact")
+    assert page.joined.now.fidelity == "exact"
     steps = torch.tensor([loss for trains, loss in losses if trains]).view(30, -1).mean(1).tolist()
     _, ends, shown = zip(*page.metrics[0].points, strict=True)
     expected = [fmean(steps[begin:end]) for begin, end in zip((0, *ends), ends, strict=False)]
+    if loop == "plain":  # In one early step, machine 0 computes the whole batch, and reports that loss for its slice.
+        assert shown[1] == pytest.approx(expected.pop(1), rel=0.01)
+        shown = (shown[0], *shown[2:])
     assert ends[-1] == 30 and shown == pytest.approx(expected, rel=0.1 if "dies_at" in arguments else 1e-3)
     if batches := {"trainer": 1, "lightning": 2}.get(loop):
         evaluated = [loss for trains, loss in losses if not trains][-batches:]
