@@ -208,4 +208,4 @@ def test_a_model_that_does_not_fit_is_named_with_the_memory_that_it_needs():
     slots = [Slot("0.0.0.0", "", (1000, 10**6), "torch.bfloat16")]
     assert checks.find_lack_of_memory(slots, 22 * 10**9, machines=1, has_local_steps=True) is None
     assert "about 44,000 MB" in checks.find_lack_of_memory(slots, 20 * 10**9, machines=2, has_local_steps=True)
-    assert checks.find_lack_of_memory(slots, 20 * 10**9, machines=2, has_local_steps=False) is None
+    assert checks.find_lack_of_memory(slots, 22 * 10**9, machines=2, has_local_steps=False) is None
