@@ -109,7 +109,7 @@ class _TermReference:
         return not self.is_masked and term.size * self._samples != self._size * samples
 
     def list_free_factors(self, term: Term) -> list[float | None]:
-        """One that is not finite spoils the sum of all slices, as it would the whole batch, and is not compared."""
+        """Return the factors that machines compare, and None for those that follow the slice or are not finite."""
         pairs = zip(term.factors, self._factors, strict=True)
         return [value if factor.power == 0 and math.isfinite(value) else None for value, factor in pairs]
 

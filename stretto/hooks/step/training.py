@@ -30,7 +30,7 @@ class ScriptTraining:
 
     @property
     def may_lack_micro_batches(self) -> bool:
-        """Whether a step may have fewer than there are machines. A dry run forecasts for more machines than it has."""
+        """Whether a step may have fewer micro-batches than machines. A dry run also forecasts for larger runs."""
         return self._settings.is_dry_run or self.recipe.micro_batches < max(2, self.machines)
 
     @property

@@ -17,7 +17,7 @@ _SAME_FROZEN: Final = (
     "all machines load that file"
 )
 _BYTES_FOR_ALL_REDUCE: Final = 11
-"""The most that was measured: a weight in the first round, the rank's copy of its initial one, and exact gradients."""
+"""The measured peak for each weight, with exact gradients."""
 _BYTES_FOR_LOCAL_STEPS: Final = 22
 """The most that was measured: the present and the shared weights, the momentum, and the state for a newcomer."""
 

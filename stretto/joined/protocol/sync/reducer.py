@@ -302,7 +302,7 @@ def _waits_for_admission(status: Status, state: RunState) -> bool:
         return status.sees_newcomer
     if status.global_step > state.all_reduce.step or not can_catch_up(report, status.global_step, state):
         return False
-    # A loop that saves or evaluates more often than once in an interval has no regular round, and its own admit nobody.
+    # A round at an unannounced save or evaluation admits nobody. If those are frequent, no regular round comes.
     if state.of(status.machine).state is ReplicaState.FAST_FORWARDING:
         return True
     # A spare has fast-forwarded through just one interval, and can wait for the regular round.
