@@ -9,7 +9,7 @@ import pytest
 from stretto.hooks.gradient_messages import Gradients, ScalerState
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.run_state import RunState
-from stretto.joined.protocol.sync.contributions import find_work, is_each_once, judge
+from stretto.joined.protocol.sync.contributions import find_unequal_choice, find_work, is_each_once, judge
 
 SCALER = ScalerState(1024.0, 0)
 
@@ -54,3 +54,12 @@ def test_a_micro_batch_that_is_there_twice_is_noticed_although_the_fractions_add
     assert is_each_once({0: offer(0), 1: offer(1)})
     assert not is_each_once({0: offer(0), 1: offer(0)})
     assert not is_each_once({0: offer(0), 1: replace(offer(1), count=3)})
+
+
+@pytest.mark.parametrize(("scheduler_step", "choice"), [(8, "learning rates"), (7, None)])
+def test_a_scheduler_that_an_overflow_has_held_back_is_no_choice_of_the_script(scheduler_step, choice):
+    offers = {
+        0: offer(0, rates=(0.1,), scaler=ScalerState(1024.0, 0, (8,))),
+        1: offer(0, rates=(0.2,), scaler=ScalerState(512.0, 0, (scheduler_step,))),
+    }
+    assert find_unequal_choice(offers, frozenset()) == choice

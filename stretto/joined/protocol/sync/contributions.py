@@ -143,14 +143,20 @@ def find_unequal_choice(offers: Offers, returned: frozenset[int]) -> str | None:
     """Return what scripts with slices have chosen differently, as by their own counts of samples or by their losses.
 
     A script that has ``returned`` may get its rate only just before its update, so the rounds compare that one.
+    The same holds after an overflow in a local step: the all-reduce then aligns the scalers and their schedulers.
     """
     for pair in combinations(offers, 2):
         one, other = (offers[machine] for machine in pair)
-        if returned.isdisjoint(pair) and _differ(one.rates, other.rates):
+        are_level = returned.isdisjoint(pair) and _scheduler_step(one) == _scheduler_step(other)
+        if are_level and _differ(one.rates, other.rates):
             return "learning rates"
         if one.micro_batches == other.micro_batches and _differ(one.factors, other.factors):
             return "factors for their loss"
     return None
+
+
+def _scheduler_step(offer: Gradients) -> int | None:
+    return offer.scaler.scheduler_steps[-1] if offer.scaler and offer.scaler.scheduler_steps else None
 
 
 def _differ(one: Sequence[float | None], other: Sequence[float | None]) -> bool:
