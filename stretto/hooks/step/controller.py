@@ -139,8 +139,9 @@ class StepController:
     def end_step(self, parameters: ParameterSet, epoch: EpochProgress) -> None:
         """Call it when an optimizer has updated these parameters, or has skipped that."""
         self._phases.advance(Call.END_STEP)
+        has_trained = self.orders.may_update(parameters)
         added_steps = self.counter.count_update(parameters)
-        self.syncs.on_update(added_steps, epoch)
+        self.syncs.on_update(added_steps, epoch, has_trained=has_trained)
         if added_steps or self.training.runs_whole_loop:  # (a plain loop's plan ends with any optimizer)
             self._clear_work()
 

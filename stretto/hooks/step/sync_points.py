@@ -36,6 +36,7 @@ class SyncSchedule:
         self._is_save_announced = False
         self._is_requested = False
         self._is_fully_synced = False
+        self._has_skipped_full_sync = False  # In the latest step, through which the rank has fast-forwarded.
 
     # For the hooks
 
@@ -53,7 +54,14 @@ class SyncSchedule:
             return False
         # A rank that was admitted by a full sync of this step has its result.
         was_admitted_here = self._counter.global_step == self._orders.latest.last_full_sync and not self.needs_full_sync
-        return self._counter.has_begun and self._orders.may_save and not (self._is_fully_synced or was_admitted_here)
+        others_sync_again = self._has_skipped_full_sync and self._may_sync_again
+        has_result = self._is_fully_synced or (was_admitted_here and not others_sync_again)
+        return self._counter.has_begun and self._orders.may_save and not has_result
+
+    @property
+    def _may_sync_again(self) -> bool:
+        """A machine with one batch more or less may call a further optimizer, and sync again. Then all must."""
+        return self._counter.calls.may_go_on and self._settings.options.strategy is None
 
     def awaits_last_step(self, epoch: EpochProgress) -> bool:
         """Return whether epochs are tiny, and ``--steps`` says that this one is not the last."""
@@ -66,7 +74,8 @@ class SyncSchedule:
 
     def request_full_sync(self) -> None:
         """Call it if the script may evaluate, save or end after the step that has just ended."""
-        self.needs_full_sync = not self._orders.fast_forwards(self._counter.global_step)
+        self._has_skipped_full_sync = self._orders.fast_forwards(self._counter.global_step)
+        self.needs_full_sync = not self._has_skipped_full_sync
 
     # For the controller
 
@@ -74,11 +83,14 @@ class SyncSchedule:
         """Note whether a framework will evaluate, save or end after its next step."""
         self._is_save_announced = saves
 
-    def on_update(self, added_steps: int, epoch: EpochProgress) -> None:
+    def on_update(self, added_steps: int, epoch: EpochProgress, *, has_trained: bool) -> None:
         """Call it when the counter has counted an optimizer's call."""
         self._is_fully_synced = False
         if not added_steps:
+            # A further optimizer repeats the full sync of its step, also in a rank that this sync has admitted.
+            self.needs_full_sync |= has_trained and self._has_skipped_full_sync
             return
+        self._has_skipped_full_sync = False
         saves = self._is_save_announced
         self._is_save_announced = False
         if not self._counter.has_begun:
@@ -108,8 +120,7 @@ class SyncSchedule:
         self.has_synced = True
         self.steps_since_sync = 0
         self._is_requested = False
-        # A machine with one batch more or less may call a further optimizer, and sync again. Then this one must, too.
-        may_sync_again = self._counter.calls.may_go_on and self._settings.options.strategy is None
-        self._is_fully_synced = self.needs_full_sync and not may_sync_again
+        self._is_fully_synced = self.needs_full_sync and not self._may_sync_again
+        self._has_skipped_full_sync &= not self.needs_full_sync
         if before_save:
             self.needs_full_sync = False

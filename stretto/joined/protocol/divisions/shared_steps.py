@@ -329,9 +329,7 @@ def _find_ready(state: RunState, statuses: Sequence[Status], plan: Plan, active:
     global_step = plan.state.global_step
     if not active and _is_finished(statuses, state, global_step):
         return []
-    if active and (has_newcomer(statuses) or any(one.report.is_unannounced for one in plan.participants)):
-        # A round that lets a new machine process in ends before any optimizer state could be copied. And at an
-        # unannounced save, the scripts have moved on since their step, and may have dropped their optimizers.
+    if active and not _can_admit(state, statuses, plan):
         return [one for one in plan.participants if one.machine in active]
     max_lag = _NEAR * max(MIN_INTERVAL, plan.steps)
     earliest = max(global_step - max_lag, _find_first_step(state, global_step))
@@ -340,6 +338,16 @@ def _find_ready(state: RunState, statuses: Sequence[Status], plan: Plan, active:
         since = (one.report.optimizers_since for one in plan.participants if one.machine in active)
         earliest = max(earliest, max(since, default=global_step))
     return [one for one in plan.participants if one.machine in active or one.global_step >= earliest]
+
+
+def _can_admit(state: RunState, statuses: Sequence[Status], plan: Plan) -> bool:
+    """Return whether a replica can join the active ones in this round."""
+    if has_newcomer(statuses):
+        return False  # A round that lets a new machine process in ends before any optimizer state could be copied.
+    if any(one.report.is_unannounced for one in plan.participants):
+        return False  # The scripts have moved on since their step, and may have dropped their optimizers.
+    # A further optimizer repeats the full sync of a step. An admitted script continues from the first one.
+    return not state.sharing.has_own_loop or state.sharing.last_full_sync != plan.state.global_step
 
 
 def _find_first_step(state: RunState, global_step: int) -> int:
