@@ -196,6 +196,7 @@ def run_seeds(seeds: range, strategy: Subject, setting: SimulationOptions) -> Ta
     breaks = []
     with _garbage_collection_off():
         for seed in seeds:
+            gc.collect()  # (prepare() searches the heap, and the remains of earlier runs would make that ever slower)
             size, faults = _draw_run_of(strategy, seed, setting)
             struck.update(fault.kind for fault in faults)
             try:
