@@ -56,10 +56,13 @@ def test_a_micro_batch_that_is_there_twice_is_noticed_although_the_fractions_add
     assert not is_each_once({0: offer(0), 1: replace(offer(1), count=3)})
 
 
-@pytest.mark.parametrize(("scheduler_step", "choice"), [(8, "learning rates"), (7, None)])
-def test_a_scheduler_that_an_overflow_has_held_back_is_no_choice_of_the_script(scheduler_step, choice):
+@pytest.mark.parametrize(
+    ("scale", "scheduler_step", "choice"),
+    [(512.0, 7, None), (512.0, 8, "learning rates"), (1024.0, 7, "learning rates")],
+)
+def test_a_scheduler_that_an_overflow_has_held_back_is_no_choice_of_the_script(scale, scheduler_step, choice):
     offers = {
         0: offer(0, rates=(0.1,), scaler=ScalerState(1024.0, 0, (8,))),
-        1: offer(0, rates=(0.2,), scaler=ScalerState(512.0, 0, (scheduler_step,))),
+        1: offer(0, rates=(0.2,), scaler=ScalerState(scale, 0, (scheduler_step,))),
     }
     assert find_unequal_choice(offers, frozenset()) == choice
