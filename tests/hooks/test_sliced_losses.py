@@ -516,3 +516,12 @@ def test_labels_follow_any_view_of_their_storage():
             labels.write(x, written)
             x = draw_view(truth)
             assert (labels.read(x) == x).all()
+
+
+@pytest.mark.parametrize("factor", [torch.inf, torch.nan])
+def test_a_factor_that_is_not_finite_reaches_the_sum_even_if_it_divides_by_the_size(factor):
+    def loss(m, b):
+        return classify(m, b, reduction="sum") * ((factor if b.step == 5 else 1.0) / len(b.y))
+
+    offer, gradient = Machine(Script(loss), 0).offers[4]
+    assert offer.weight > 0 and not gradient.isfinite().all()

@@ -120,7 +120,9 @@ class _TermReference:
         for value, factor in zip(term.factors, self._factors, strict=True):
             factor.update(value, samples, term.items)
             if factor.power:
-                found.append((value and value**-factor.power, factor.for_one_sample * self._samples, factor.power))
+                # An infinite factor must reach the gradients, so that a GradScaler skips the step.
+                divisor = value and value**-factor.power if math.isfinite(value) else factor.for_one_sample * samples
+                found.append((divisor, factor.for_one_sample * self._samples, factor.power))
             else:
                 has_changed |= not _is_close(value, factor.tested)
         may_have_schedule = term.is_penalty or sum(power for *_, power in found) == 1
