@@ -45,7 +45,8 @@ class SyncSchedule:
         """Whether the rank stops at a sync point after the optimizer step that has just ended."""
         has_made_steps = self.steps_since_sync >= (self._orders.latest.steps or 0)
         is_wanted = has_made_steps or self.needs_full_sync or self._is_requested
-        return is_wanted and self._counter.calls.can_exchange(needs_full_sync=self.needs_full_sync)
+        others_sync_fully = self.needs_full_sync or self._has_skipped_full_sync
+        return is_wanted and self._counter.calls.can_exchange(needs_full_sync=others_sync_fully)
 
     @property
     def is_due_before_save(self) -> bool:
