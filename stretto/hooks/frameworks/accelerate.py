@@ -90,7 +90,7 @@ class AccelerateAdapter:
         kind = module.Accelerator
         loaders = sys.modules["accelerate.data_loader"]
         if not self._context.knows(
-            _NAME, *((kind, name) for name in ("_do_sync", "unscale_gradients", *_SAVING, *_ENDING))
+            _NAME, *((kind, name) for name in ("_do_sync", "self._optimizers", "unscale_gradients", *_SAVING, *_ENDING))
         ):
             return
         replace(kind, "__init__", self._construct)

@@ -12,6 +12,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from ..shared.import_watch import fall_back, when_imported
+from .patching import has
 
 _FASTAI_FLAGS: Final = {"force_train", "do_wd"}
 """fastai has these in its state before any step."""
@@ -88,6 +89,9 @@ class ForeignOptimizers:
 
     def _patch_keras(self, module: Any) -> None:
         if any(base.__name__ == "TorchOptimizer" for base in module.Optimizer.__mro__):
+            for name in ("_iterations", "_learning_rate", "_trainable_variables"):
+                if not has(module.Optimizer, f"self.{name}"):
+                    raise AttributeError(f"its optimizers have no {name}")
             _replace(module.Optimizer, "__init__", self._construct)
             _replace(module.Optimizer, "apply", self._apply_keras)
             _replace(module.LossScaleOptimizer, "apply", self._apply_scaled)
