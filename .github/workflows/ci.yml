@@ -43,7 +43,7 @@ jobs:
           fetch-depth: 0  # uv cannot install from a shallow clone
           persist-credentials: false
       - run: git config --system --add safe.directory '*'  # the clone belongs to another user
-      - run: apt-get update -qq && apt-get install -yqq --no-install-recommends iproute2
+      - run: apt-get update -qq && apt-get install -yqq --no-install-recommends iproute2 redis-server zookeeper
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

@@ -38,7 +38,7 @@ def resumed(own: MessageShard, source: Any, **options: Any) -> MessageShard:
 
 
 def test_a_redis_stream_is_continued_after_a_restart_and_knows_what_is_trained(tmp_path: Path) -> None:
-    redis = pytest.importorskip("redis", reason="the Redis client is not installed")
+    redis = pytest.importorskip("redis")
     server = stores.redis(tmp_path).start()
     client = redis.Redis.from_url(server.address)
     try:
@@ -71,7 +71,7 @@ def test_a_redis_stream_is_continued_after_a_restart_and_knows_what_is_trained(t
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[Any]:
     """A Redis server, with a ``client``."""
-    redis = pytest.importorskip("redis", reason="the Redis client is not installed")
+    redis = pytest.importorskip("redis")
     started: Any = stores.redis(tmp_path).start()
     with redis.Redis.from_url(started.address) as started.client:
         yield started
@@ -129,7 +129,7 @@ def test_the_options_of_a_redis_address_reach_the_client(server: Any, address: s
 
 @pytest.mark.parametrize("address", ["clicks?colour=red", "clicks?db=x", "2/clicks?db=3", "clicks?decode_responses=1"])
 def test_options_that_redis_cannot_take_are_refused_at_once(address: str) -> None:
-    pytest.importorskip("redis", reason="the Redis client is not installed")
+    pytest.importorskip("redis")
     with pytest.raises(UsageError, match=r"redis://127.0.0.1:1/(2/)?clicks\?…"):
         shard(f"redis://127.0.0.1:1/{address}")
 
@@ -241,7 +241,7 @@ def test_a_server_that_sends_the_whole_file_again_repeats_no_message(
 
 
 def test_a_redis_server_that_is_gone_without_a_word_is_no_quiet_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    pytest.importorskip("redis", reason="the Redis client is not installed")
+    pytest.importorskip("redis")
     monkeypatch.setattr("stretto.streams.redis_stream._TIMEOUT", 0.2)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         source = f"redis://127.0.0.1:{silent.getsockname()[1]}/clicks"

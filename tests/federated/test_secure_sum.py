@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor
 
-pytest.importorskip("Crypto", reason="pip install pycryptodome")
+pytest.importorskip("Crypto")
 
 from stretto.errors import ProtocolError
 from stretto.federated.secure_sum import Summand, add_securely

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-pytest.importorskip("stable_baselines3", reason="the extra rl is not installed")
+pytest.importorskip("stable_baselines3")
 from PIL import Image
 from stable_baselines3 import PPO
 

@@ -19,7 +19,7 @@ class KafkaBroker:
     """Attributes: ``address``; ``is_cut``: whether requests get no answer, as if the cable were pulled."""
 
     def __init__(self) -> None:
-        self._kafka = pytest.importorskip("confluent_kafka", reason="the Kafka client is not installed")
+        self._kafka = pytest.importorskip("confluent_kafka")
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._port = self._listener.getsockname()[1]
         self._connections: list[socket.socket] = []
