@@ -9,6 +9,7 @@ follows.
 """
 
 import functools
+import gc
 import importlib.util
 import json
 import os
@@ -191,6 +192,7 @@ def observe(layer, *args):
         note(layer, read(layer, *args))
 
 
+gc.set_threshold(50_000)  # (these tiny trainings consist mostly of imports, which full collections slow down)
 *place, read = PLACES[os.environ["TALLY"]]
 sys.meta_path[:0] = [
     Watcher(*place, observe),
