@@ -16,24 +16,12 @@ from support.launched_scripts import wait_until
 from support.ssh_lab import PATIENCE, open_lab
 
 pytestmark = [pytest.mark.proof, pytest.mark.network]
-SHARED = Path(__file__).resolve().parents[4] / "shared"
-SCRIPTS = SHARED / "cases/loops/ordinary"
-SCRIPT = "plateau_early_stop.py"
-# Added to the script's helper module. The pause leaves time to replace hosts, and a replay calls no module.
-PACE = """
-import time
-forward = torch.nn.Sequential.forward
-def pause_first(model, x):
-    time.sleep(float(Path(os.environ["PAUSE"]).read_text() or 0))
-    return forward(model, x)
-torch.nn.Sequential.forward = pause_first
-"""
+SCRIPT = Path(__file__).with_name("early_stopping_loop.py")
 
 
-@pytest.mark.skipif(not SCRIPTS.exists(), reason="the script and its data are in ../shared")
 def test_a_loop_stops_in_its_own_epoch_with_its_own_best_model(tmp_path):
     (pause := tmp_path / "pause").write_text("0.15")
-    command = ("env", f"DATA_FOLDER={SHARED / 'data'}", f"PAUSE={pause}", sys.executable, SCRIPT)
+    command = (sys.executable, SCRIPT.name, str(pause))
 
     def join(hosts, *more):
         options = (f"--hosts={hosts}", "--folder=~/work", "--copy", "--output=out", *more)
@@ -54,8 +42,7 @@ def test_a_loop_stops_in_its_own_epoch_with_its_own_best_model(tmp_path):
 
     with open_lab(tmp_path, "abcdef") as lab:
         home = lab.hosts.work("laptop")
-        shutil.copy(SCRIPTS / SCRIPT, home)
-        (home / "common.py").write_text((SCRIPTS / "common.py").read_text() + PACE)
+        shutil.copy(SCRIPT, home)
         launcher = join("a,b")
         wait_until((lab.hosts.work("a") / "out/best.pt").exists, PATIENCE)
         for count, (old, new) in enumerate(("ac", "bd"), 1):
