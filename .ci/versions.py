@@ -167,6 +167,7 @@ class Trial:
         self._step("demo", "stretto", "demo")
         self._step("rejoin", "stretto", "run", "--agents", "2", "--restarts", "1", ROOT / ".ci" / "rejoin.py")
         self._test("quick tests", *QUICK_TESTS)
+        self._test("slower tests of the hooks", "-m", "slow and not proof and not network", "tests/hooks")
         self._test("backend, parallelism, actors, TLS", *TESTS_OF_PYTORCH)
         self._test("a pipeline", "-m", "proof", PROOF_OF_PIPELINES)
         if self._environment.extras:

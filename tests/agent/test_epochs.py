@@ -190,6 +190,7 @@ def train_and_resume(agent: Agent, folder: str, ends: int, new: bool) -> Any:
     return found, agent.digest(), task.scheduler.last_epoch, rate, means, loader.proof()
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("new", [False, True], ids=["one loader", "new loaders"])
 @pytest.mark.parametrize("ends", [1, 4, 6, 7])
@@ -217,6 +218,7 @@ def train_growing_data_until(agent: Agent, folder: str, ends: int) -> list[list[
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ends", [1, 2, 5])
 def test_a_resumed_run_continues_in_data_that_have_grown(ends: int, tmp_path: Path) -> None:
     runs = []
@@ -275,6 +277,7 @@ def rejoin_with_last_batch(agent: Agent, life: int) -> Any:
     return [agent.digest(), agent.steps, loader.proof()]
 
 
+@pytest.mark.slow
 def test_an_agent_may_rejoin_with_the_last_batch_of_an_epoch(tmp_path: Path) -> None:
     with running(2, rejoin_with_last_batch, folder=tmp_path) as run:
         run.processes[0].wait("waits")

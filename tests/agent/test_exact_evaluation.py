@@ -20,6 +20,7 @@ from stretto.data.evaluation import count_evaluation_batches, evaluation_batches
 from stretto.errors import Disagreement, UsageError
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
 def test_the_parts_are_in_order_and_have_equally_many_batches_if_that_is_possible(size: int) -> None:
     for samples in range(1, 23):

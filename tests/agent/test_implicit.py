@@ -95,6 +95,7 @@ def invite_guesses(agent, strategy, epochs):
     agent.synchronize()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["allreduce", "diloco(2)"])
 def test_an_explicit_script_runs_no_guess_and_resumes_like_another(strategy: str, tmp_path: Path) -> None:
     def run(explicit):

@@ -155,6 +155,7 @@ def train_epochs(agent, shape, first=0, crash_in=-1):
     return seen, agent.digest()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("shape", "first"), [("epochs", 0), ("breaks", 0), ("range", 2), ("looks", 0)])
 def test_a_resumed_script_trains_the_rest_under_the_right_numbers(shape, first, tmp_path):
     with Agent() as agent:

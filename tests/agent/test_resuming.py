@@ -113,6 +113,7 @@ DIFFERENCES: dict[str, tuple[dict[str, Any], dict[str, Any], str]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", DIFFERENCES)
 def test_a_checkpoint_that_does_not_fit_the_script_is_an_error_of_one_line(what: str, tmp_path: Path) -> None:
     before, after, cause = DIFFERENCES[what]
@@ -231,6 +232,7 @@ def flip_bit(path: Path) -> None:
     path.write_bytes(raw)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", [truncate_file, flip_bit, Path.unlink])
 @pytest.mark.parametrize("kind", ["json", "safetensors"])
 def test_if_every_checkpoint_is_damaged_the_run_stops_and_deletes_nothing(
@@ -366,6 +368,7 @@ def average_epochs(place: Path, epochs: int, stop: int = 0, first: int = 0) -> l
     return [net.weight.item(), scheduler.last_epoch, average.n_averaged.item(), average.module.weight.item()]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Detected call of")
 @pytest.mark.parametrize("earlier", [[(4, 5)], [(4, 4)], [(4, 0)], [(2, 0), (2, 0), (3, 0)]])
 def test_what_follows_an_epoch_happens_once_after_a_stop_and_if_a_finished_run_gets_more_epochs(

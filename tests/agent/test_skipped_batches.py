@@ -172,6 +172,7 @@ def test_agents_count_alike_if_one_scaler_skips_the_short_step_at_the_end_of_an_
     assert agents(2, overflow_in_a_short_step) == [2, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("fails", [False, True])
 def test_if_an_agent_skips_a_batch_the_gradient_is_the_mean_over_the_others_samples(fails: bool) -> None:

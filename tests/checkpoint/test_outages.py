@@ -59,6 +59,7 @@ def start(saves: int = 2) -> tuple[int, Messages]:
     return first, messages
 
 
+@pytest.mark.slow
 def test_whichever_request_fails_once_the_run_resumes_at_its_newest_checkpoint() -> None:
     requests = list[str]()
     start()

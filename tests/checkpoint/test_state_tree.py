@@ -121,6 +121,7 @@ trees = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(trees)
 def test_every_tree_is_restored_exactly(tree: Any) -> None:
     assert bits(there_and_back(tree)) == bits(tree)

@@ -140,6 +140,7 @@ def test_a_missing_data_file_is_named(stretto: Any, tmp_path: Path) -> None:
     assert code == 5 and "lacks train-images-idx3-ubyte" in err and err.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_the_run_command_does_not_import_torch() -> None:
     script = (
         "import sys; from stretto import cli\ntry: cli.main(['run', '--help'])\nfinally: print('torch' in sys.modules)"

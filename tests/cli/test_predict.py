@@ -81,6 +81,7 @@ def test_predictions_keep_rows_and_columns_and_formulas_stay_text(trained: Calla
     assert line | {"score": 1} == {"id": 7, "text": "=card", "tags": ["a"], "prediction": "card", "score": 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "content", "use"),
     [

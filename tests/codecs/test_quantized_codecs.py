@@ -94,6 +94,7 @@ def test_each_block_is_encoded_independently_of_the_others(codec: Int8) -> None:
         assert torch.equal(out[start : start + codec.block], through(codec, block))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [*BLOCKED, *RANDOM, Bf16(), Fp16()], ids=str)
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64])
 def test_other_dtypes_are_converted_to_float32(codec: Codec, dtype: torch.dtype) -> None:
@@ -122,6 +123,7 @@ def test_payloads_at_unaligned_addresses_can_be_decoded(codec: Codec) -> None:
     assert torch.equal(read(codec, shifted, TensorInfo.of(x)), read(codec, payload, TensorInfo.of(x)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [c for c in [*BLOCKED, *RANDOM] if not isinstance(c, Sign | Int2)], ids=str)
 def test_zeros_stay_zero_beside_other_elements(codec: Codec) -> None:
     x = normal(CHUNK + 1000)

@@ -84,6 +84,7 @@ def test_topk_sends_no_zeros() -> None:
     assert payload.count_nonzero() < 20
 
 
+@pytest.mark.slow
 def test_the_search_for_the_largest_elements_uses_little_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     held: list[int] = []
     gather = IndexSet.gather
@@ -171,6 +172,7 @@ def test_stratified_sample_draws_one_element_of_each_of_k_nearly_equal_parts(
     assert not k or width.max() - width.min() <= 1
 
 
+@pytest.mark.slow
 def test_stratified_sample_draws_every_element_of_a_part_with_equal_probability() -> None:
     """Chi-squared test with 96 degrees of freedom: values above 170 have a probability of 1e-6."""
     draws = 2000

@@ -59,6 +59,7 @@ class Agents:
         return torch.stack([torch.zeros(self.numel) if x is None else x for x in held])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("each", [1, 4])
 @pytest.mark.parametrize(
     ("strategy", "part"),
@@ -159,6 +160,7 @@ def test_the_agent_that_has_nan_gets_the_error() -> None:
     assert blamed == [1]
 
 
+@pytest.mark.slow
 def test_in_a_large_run_an_agent_talks_to_few_others() -> None:
     agents = Agents("allreduce(codec=int8)", range(64))
     agents.step(agents.draw())

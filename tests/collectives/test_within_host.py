@@ -78,6 +78,7 @@ def test_so_has_the_mean_of_large_tensors(topology: str, size: int) -> None:
 HOSTS = 0, 1, 0, 0, 1, 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("obstacle", ["", "share", "open"])
 @pytest.mark.parametrize("codec", ["int4", "feedback(int4)", "bf16"])
 def test_agents_use_sockets_if_they_cannot_share_memory(codec: str, obstacle: str) -> None:

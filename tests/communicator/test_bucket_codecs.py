@@ -259,6 +259,7 @@ def test_a_divided_bucket_takes_over_the_residual_of_a_whole_one(scale: float) -
         whole.load_state_dicts([again.state_dict()], agents.rank_info(0), 1.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["int4", STATEFUL_CODECS[0], STATEFUL_CODECS[-1]])
 def test_a_mean_that_is_kept_encoded_has_the_same_bits_and_leaves_the_input_as_it_is(codec: str) -> None:
     in_place, apart = SimulatedAgents(3, codec), SimulatedAgents(3, codec)

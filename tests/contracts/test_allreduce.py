@@ -111,6 +111,7 @@ def test_tensors_of_any_shape_and_number_are_reduced_in_place(topology: Topology
     assert Simulator(3).run(once) == [True] * 3
 
 
+@pytest.mark.slow
 @every_graph
 @for_each("size", (1, 2, 3, 4, 7))
 def test_a_mean_in_other_memory_has_the_same_bits_and_leaves_the_tensor_unchanged(

@@ -51,6 +51,7 @@ def test_the_first_error_in_gather_cancels_the_other_coroutines(kind: str) -> No
     assert run(kind, 1, once) == [["closed", "closed"]]
 
 
+@pytest.mark.slow
 @every_kind
 def test_only_agents_that_wait_for_a_lost_peer_get_an_error(kind: str) -> None:
     async def once(link: Link) -> Any:
@@ -92,6 +93,7 @@ def test_messages_sent_before_a_peer_left_still_arrive(kind: str) -> None:
     assert run(kind, 2, once, keep_errors=True)[1] == [1.0]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @every_kind
 def test_a_partial_receive_fails_if_its_sender_leaves(kind: str) -> None:

@@ -115,6 +115,7 @@ def test_two_coroutines_may_flush_concurrently(kind: str) -> None:
     assert run(kind, 2, once)[0] == ["drained", "drained"]
 
 
+@pytest.mark.slow
 @every_stream
 def test_a_slow_receiver_buffers_at_most_a_window_and_one_message(kind: str) -> None:
     message = 1 * MB
@@ -143,6 +144,7 @@ def test_a_slow_receiver_buffers_at_most_a_window_and_one_message(kind: str) -> 
     assert WINDOW <= lives[1].result <= WINDOW + message + framing
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_no_order_of_receives_blocks_flow_control(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Some messages are received at once and others later. Neither alone fills the window, but together they do."""

@@ -28,6 +28,7 @@ def test_messages_with_the_same_sender_and_tag_arrive_in_order(kind: str) -> Non
     assert received == [[tag + 3.0 * i for i in range(33)] for tag in (2, 0, 1)]
 
 
+@pytest.mark.slow
 @every_kind
 def test_a_receive_only_accepts_messages_of_its_source(kind: str) -> None:
     async def once(link: Link) -> list[float]:
@@ -141,6 +142,7 @@ def sample_payloads() -> list[tuple[Tensor, ...]]:
     ]
 
 
+@pytest.mark.slow
 @every_kind
 def test_tensors_of_every_dtype_and_shape_arrive_unchanged(kind: str) -> None:
     async def once(link: Link) -> list[bool]:

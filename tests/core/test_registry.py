@@ -111,6 +111,7 @@ def test_invalid_text_raises_a_short_usage_error(text: str) -> None:
     assert len(str(refused.value)) < 500
 
 
+@pytest.mark.slow
 @given(st.text(max_size=60) | st.text("allreduce(topology=ring,codec){}:+'\"\\ 0.5e", max_size=60))
 def test_any_text_either_parses_or_raises_a_stretto_error(text: str) -> None:
     try:

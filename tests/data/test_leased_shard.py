@@ -94,6 +94,7 @@ def test_agents_together_see_each_sample_once_in_every_epoch_at_any_speed(
     assert server.leases.finished and sum(shard.batches_drawn for shard in shards.values()) == len(server.requested)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [0, 2])
 @pytest.mark.parametrize("dataset", [torch.arange(53), TensorDataset(torch.arange(53)), Numbers(53)], ids=type)
 def test_a_single_agent_gets_the_same_batches_as_without_a_server(dataset: Any, workers: int) -> None:
@@ -111,6 +112,7 @@ def test_a_single_agent_gets_the_same_batches_as_without_a_server(dataset: Any, 
     )
 
 
+@pytest.mark.slow
 def test_leases_that_workers_read_ahead_are_returned_if_the_loop_ends_early() -> None:
     other_processes = children()
     server = Server(100, 4, 1)
@@ -139,6 +141,7 @@ def test_an_agent_that_reads_ahead_gets_leases_that_are_returned_later() -> None
     assert seen[5:] == [first] and server.leases.finished
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [0, 1])
 def test_discard_prefetched_drops_batches_and_returns_their_leases(workers: int) -> None:
     server = Server(24, 4, 1)

@@ -37,6 +37,7 @@ class Whole(Lines):
         return iter(range(23))
 
 
+@pytest.mark.slow
 def test_agents_divide_the_batches_that_workers_make_of_a_stream() -> None:
     loader, weights = DataLoader(Lines(), 4, num_workers=2), list[float]()
     shards = [Shard(loader, epochs=2, rank=rank, size=2, on_batch=weights.append) for rank in range(2)]

@@ -115,6 +115,7 @@ def adam(model: nn.Module) -> torch.optim.Optimizer:
     return torch.optim.Adam([p for p in model.parameters() if p.requires_grad], 0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make_step", "make_optimizer"),
     [

@@ -116,6 +116,7 @@ def guessed_loader(rank, shuffle, **options):
     return DataLoader(DATA, 4, shuffle=shuffle, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shuffle", [False, True])
 @pytest.mark.parametrize("options", [{}, {"drop_last": True}, {"num_workers": 1, "persistent_workers": True}], ids=str)
 def test_a_guessed_loader_without_a_step_yields_all_its_samples(shuffle, options):
@@ -225,6 +226,7 @@ def test_a_shuffled_loader_that_evaluates_with_gradients_is_whole():
     assert run(script).result == run(script, choice="loader=1").result == (list(range(40)), 10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [kind for kind in LOADERS if kind != "endless" and "stream" not in kind])
 def test_a_pass_that_fills_a_cache_gets_each_sample_once_and_changes_no_later_order(kind):
     def script(rank):

@@ -55,6 +55,7 @@ SAMPLES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", SAMPLES)
 def test_only_a_dataset_in_another_order_stops_the_run(kind):
     first, backward = run(reading(SAMPLES[kind])), reading(lambda index: SAMPLES[kind](47 - index))
@@ -130,6 +131,7 @@ def test_a_dataset_that_pops_its_samples_loses_none(kind):
     assert run(script).result == run(script, is_trusted=True).result
 
 
+@pytest.mark.slow
 def test_each_worker_opens_its_own_file_if_the_dataset_opens_it_lazily(tmp_path):
     def read(index):
         if not files:

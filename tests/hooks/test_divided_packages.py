@@ -57,6 +57,7 @@ def test_the_division_lies_beneath_skip_first_batches(accelerate, kind):
     assert resumed.division.place == Place(0, 7, 7, 4, True)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("workers", [0, pytest.param(1, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("kind", ["shuffle", "distributed", "stateful sampler", "stream"])

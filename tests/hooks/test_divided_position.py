@@ -124,6 +124,7 @@ def test_the_last_line_counts_a_calm_run():
     assert "divided 3:1; up to the last exchange, 1,221 samples were trained, 0 repeated and 0 missed" in calm.line
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_empty_replacements_train_the_rest_of_the_share_and_reach_their_end_with_it(kind):
     spot, script = Run(), training(KINDS[kind])
@@ -142,6 +143,7 @@ def test_a_restart_without_a_checkpoint_says_once_what_short_epochs_do_to_a_sche
     assert [sum("does not reach its end" in line for line in rank.said) for rank in starts] == [0, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_the_tally_of_drawn_failures_agrees_with_an_outside_one(seed):
     chance = random.Random(seed)
@@ -156,6 +158,7 @@ def test_the_tally_of_drawn_failures_agrees_with_an_outside_one(seed):
     assert spot.tally == pytest.approx(spot.counted(), abs=10 if "estimate" in spot.line else 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first", "done", "missed"), [(0, 20, 0), (1, 0, 0), (1, 10, 0), (1, 40, 40)])
 def test_a_script_continues_with_untrained_samples_wherever_its_checkpoint_is(first, done, missed):
     spot = Run()
@@ -273,6 +276,7 @@ def test_lightning_ends_and_saves_when_its_share_is_trained(tmp_path):
 # Samples that stay untrained
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shares", [(1, 1, 1), (3, 2, 2)], ids=str)
 @pytest.mark.parametrize("kind", ["shuffle", "generator", "workers", "in order"])
 def test_the_untrained_samples_of_a_lost_machine_come_first_in_the_next_epoch(kind, shares):

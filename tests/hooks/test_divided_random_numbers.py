@@ -164,6 +164,7 @@ class Crops(torch.utils.data.Dataset):
         return torch.randint(1000, (2,)) + np.random.randint(1000) + random.randrange(1000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("choice", ["auto", "own"])
 def test_data_workers_draw_other_random_numbers_on_each_machine(choice):
     def script(rank):

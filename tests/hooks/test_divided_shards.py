@@ -28,6 +28,7 @@ from stretto.errors import UsageError
 from stretto.hooks.data import Place
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shares", [(), (17, 20, 9)], ids=str)
 @pytest.mark.parametrize("kind", LOADERS)
 def test_machines_train_each_sample_once_per_epoch_in_a_new_order_and_know_the_last_step(kind, shares):
@@ -165,6 +166,7 @@ def test_no_share_ends_with_a_batch_of_one():
     assert [len(batch) for batch in run(lambda rank: rank.train(LOADERS["shuffle"]())).batches[-3:]] == [4, 3, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [*range(20), *(pytest.param(seed, marks=pytest.mark.proof) for seed in range(20, 200))]
 )
@@ -206,6 +208,7 @@ def test_drawn_scripts_train_each_sample_once_per_epoch_and_evaluate_everything(
     assert disagreements(ranks[0], ranks[-1]) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", LOADERS)
 def test_filled_shares_have_equally_many_batches_and_all_samples(kind):
     def script(rank):
@@ -218,6 +221,7 @@ def test_filled_shares_have_equally_many_batches_and_all_samples(kind):
     assert set(flat(rank.result for rank in ranks)) == set(DATA)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("batch_size", "drop_last"), [(1, False), (4, False), (4, True)])
 def test_a_share_is_filled_only_if_it_lacks_a_batch_and_only_at_its_end(batch_size, drop_last):
     for size in range(8 if drop_last else 2, 18):

@@ -94,6 +94,7 @@ def test_another_plain_loop_gets_its_own_numbers_at_its_first_sync_point():
     assert not set(first[1]) & set(second[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recipe", [FRAMEWORK, ACCUMULATING, Recipe()])
 @pytest.mark.parametrize("restores", [False, True])
 @pytest.mark.parametrize("has_dropout", [False, True])

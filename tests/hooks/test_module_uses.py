@@ -95,6 +95,7 @@ def test_the_buffers_of_a_queue_belong_although_nobody_calls_it():
     assert is_followed(queue, survey(Encoder(), queue))
 
 
+@pytest.mark.slow
 def test_beside_a_compiled_model_all_models_belong():
     student, teacher = Encoder(), Teacher()
     modules = survey(student, teacher, first_step=lambda modules: modules.add(torch.compile(student, backend="eager")))

@@ -109,6 +109,7 @@ def four_epochs(make, *, asks_loader=False, steps_by_epoch=False, every=1, accum
     return script
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shares", [(1, 1), (1, 1, 1), (3, 1)], ids=str)
 @pytest.mark.parametrize("name", SCHEDULERS)
 def test_a_divided_schedule_reaches_its_end_and_does_not_pass_it(name, shares):

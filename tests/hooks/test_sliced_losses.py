@@ -242,11 +242,13 @@ CHANGED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", KEPT)
 def test_slices_keep_a_loss_that_adds_up_over_samples(name):
     assert_sliced_exactly(Script(KEPT[name]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CHANGED)
 def test_any_other_loss_gets_whole_batches(name):
     machine = Machine(Script(CHANGED[name]), 0)
@@ -254,6 +256,7 @@ def test_any_other_loss_gets_whole_batches(name):
     assert machine.recipe.loss_obstacle and "followed through" not in machine.recipe.loss_obstacle
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("factor", [2, 0.5])
 def test_a_schedule_is_not_taken_for_the_size_of_a_slice(factor):
     def loss(m, b):
@@ -295,6 +298,7 @@ LAYERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LAYERS)
 def test_samples_are_followed_through_the_layers_of_pytorch(name):
     model, call = LAYERS[name]
@@ -334,6 +338,7 @@ def drop_unreadable(samples):
     return default_collate([one for one in samples if one is not None])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [0, pytest.param(1, marks=pytest.mark.slow)])
 def test_a_slice_counts_by_the_samples_that_its_collator_returns_even_if_there_are_none(workers):
     unreadable = {1, 15, 28, 29, 30, 31}
@@ -368,12 +373,14 @@ def hide_and_sort(samples):
     return batch | {"hidden": hidden, "boxes": [one["x"][:2, :4] for one in samples]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("collate", [mix_up, center, Flipped])
 def test_a_collator_that_combines_samples_gets_slices_but_no_claim(collate):
     machine = Machine(Script(classify, collate_fn=collate), 0)
     assert machine.slices[2] and "collate_fn combines" in machine.deviation.details[0]
 
 
+@pytest.mark.slow
 def test_a_collator_that_masks_and_sorts_keeps_the_claim():
     assert_sliced_exactly(Script(classify, collate_fn=hide_and_sort))
 
@@ -402,6 +409,7 @@ def concatenate(samples):
     return {"y": default_collate(samples)["y"], "words": torch.cat(words), "offsets": offsets}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_offsets", [False, True])
 def test_slices_keep_bags_of_embeddings(has_offsets):
     def loss(m, b):
@@ -440,6 +448,7 @@ PACKED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PACKED)
 def test_packed_sequences_get_slices_but_no_claim(name):
     script = Script(PACKED[name], lambda: nn.LSTM(6, 4, bidirectional=True), collate_fn=longest_first)
@@ -475,6 +484,7 @@ def test_batch_norm_needs_large_slices_and_gets_no_claim(batch, slices):
     assert (machine.recipe.slices, machine.deviation.cause) == (slices, Cause.SLICED_BATCH_NORM)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("later", ["root", "in-batch negatives"], ids=["another formula", "the same formula"])
 def test_a_loss_that_begins_to_combine_samples_gets_whole_batches_and_no_claim(later):
     machine = Machine(Script(lambda m, b: (CHANGED[later] if b.step > 4 else classify)(m, b), steps=67), 0)

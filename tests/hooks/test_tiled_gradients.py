@@ -30,6 +30,7 @@ def all_reduce(own, other, bits):
     return payload
 
 
+@pytest.mark.slow
 @ALL_BITS
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64], ids=str)
 def test_each_parameter_gets_its_weighted_sum(bits, error, dtype):
@@ -75,6 +76,7 @@ def test_compiled_code_gives_the_gradients_and_the_norm_of_pytorch(bits, monkeyp
         assert p.grad is q.grad is None or p.grad.equal(q.grad)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compiled", [False, True])
 @pytest.mark.parametrize("changed", [None, 0, 3, 6])
 def test_the_checksums_of_an_early_send_show_a_later_change_of_one_element(changed, compiled):

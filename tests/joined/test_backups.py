@@ -102,6 +102,7 @@ def leader(request, tmp_path, monkeypatch):
     leader.store.clear()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("content", [b"cut off", bytes(5000)], ids=["shorter", "changed"])
 def test_an_interrupted_copy_never_replaces_a_whole_one(leader, content):
     leader.save(1)
@@ -138,6 +139,7 @@ def test_an_interrupted_copy_continues_although_the_leader_has_replaced_its_file
     assert leader.back_up() and leader.restore() == (2, ["checkpoint-2", "last.pt"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reason", ["long ago", "overwritten", "last"])
 def test_a_recent_state_replaces_an_interrupted_copy_that_is_outdated(leader, interrupted, reason):
     if reason != "last":
@@ -168,6 +170,7 @@ def test_the_leader_saves_for_a_backup_if_its_state_is_old(leader, monkeypatch):
     assert leader.store.find().global_step == saved.header.state.global_step != 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backups", [0, 1, 2])
 @pytest.mark.parametrize("own", ["none", "older", "after a restart"])
 def test_the_best_file_of_a_former_leader_comes_home_if_the_new_one_lacks_it(leader, own, backups):
@@ -188,6 +191,7 @@ def test_the_best_file_of_a_former_leader_comes_home_if_the_new_one_lacks_it(lea
     assert [path.read_text() for path in Path("out").glob(".before-restart/*/*")] == ["the best"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "budget", "kept"),
     [
@@ -246,6 +250,7 @@ def test_a_checkpoint_that_is_deleted_during_the_copy_still_arrives(leader):
     assert leader.restore() == (1, ["checkpoint-1"]) and Path("new/checkpoint-1/model").stat().st_size == 5000
 
 
+@pytest.mark.slow
 def test_of_all_checkpoints_only_the_best_and_the_newest_whole_one_are_kept(leader):
     for step in (1, 2, 3, 4):
         leader.save(step, needed=frozenset({"checkpoint-1"}))
@@ -286,6 +291,7 @@ def test_no_regular_backup_is_taken_if_the_script_ends_meanwhile(leader, monkeyp
         assert source.take() is None
 
 
+@pytest.mark.slow
 def test_files_are_sent_once_and_a_backup_waits_until_the_limit_allows_it(leader):
     leader.save(1, size=700_000)
     assert leader.back_up() and leader.back_up()
@@ -298,6 +304,7 @@ def test_files_are_sent_once_and_a_backup_waits_until_the_limit_allows_it(leader
     assert leader.said[-1] == "the work up to step 2 is safe there (1.6 MB; all backups have sent 1.6 MB)"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("secret", ["of-the-run", "of-a-tracker", "sesame-sesame", "hf_" + "x3" * 17])
 def test_a_file_with_a_secret_is_left_out_and_named(leader, secret):
     leader.save(1)
@@ -307,6 +314,7 @@ def test_a_file_with_a_secret_is_left_out_and_named(leader, secret):
     assert "'arguments' (it contains a secret)" in leader.said[-1] and secret not in repr(leader.store.find())
 
 
+@pytest.mark.slow
 def test_a_bucket_resumes_only_the_same_command_or_a_named_run(leader):
     leader.save(1)
     leader.back_up()
@@ -362,6 +370,7 @@ def test_a_finished_run_can_be_resumed_from_its_bucket_until_its_result_is_home(
     assert not can_resume(run)
 
 
+@pytest.mark.slow
 def test_the_backup_of_a_former_run_is_needed_while_only_it_has_the_best_checkpoint(leader):
     leader.save(1)
     leader.back_up()

@@ -29,6 +29,7 @@ def verdicts(norm_of, steps, **details):
         state = apply(state, verdict.event)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("can_recompute", [True, False])
 @pytest.mark.parametrize(("spike", "scaler"), [(100.0, None), (math.inf, SCALER)])
 def test_spikes_by_chance_make_no_machine_faulty(spike, scaler, can_recompute):

@@ -74,6 +74,7 @@ def finish(script):
     return script.exit_code
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "sent", "received"),
     [
@@ -124,6 +125,7 @@ def said(monkeypatch):
     return lines
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "cause", "is_at_once"),
     [
@@ -197,6 +199,7 @@ def start_copy(start, tmp_path, monkeypatch):
     return lambda machine, code: start("python train.py", f"import os\n{code}", machine, gpus=(), machines=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("exit_code", "lines"), [(0, "0"), (1, "01")])
 def test_a_copy_continues_the_open_log_only_of_one_that_has_failed(start_copy, exit_code, lines):
     code = "log = open('log', 'a'); open('ready', 'w')\nwhile not os.path.exists('go-{0}'): time.sleep(0.01)\n"
@@ -212,6 +215,7 @@ def test_a_copy_continues_the_open_log_only_of_one_that_has_failed(start_copy, e
     assert Path("log").read_text() == lines
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "count"),
     [

@@ -419,6 +419,7 @@ def test_a_huge_or_deeply_nested_file_is_refused_at_once(odd: tuple[bytes, str],
         _networks.read(str(path), 2)
 
 
+@pytest.mark.slow
 def test_a_cluster_of_ten_thousand_machines_is_read(tmp_path: Path) -> None:
     hosts = "".join(
         f'[[host]]\nname = "h{i}"\naddress = "10.0.{i >> 8}.{i & 255}"\nagents = 8\n' for i in range(10_000)

@@ -86,6 +86,7 @@ def test_arbitrary_bytes_raise_only_protocol_errors(chunks: list[bytes], length:
         pass
 
 
+@pytest.mark.slow
 @given(MESSAGES, st.integers(0, 10_000), st.integers(0, 255))
 @settings(max_examples=100, deadline=None)
 def test_a_damaged_message_is_decoded_or_raises_a_protocol_error(message: Message, at: int, byte: int) -> None:

@@ -382,6 +382,7 @@ def test_invalid_data_ends_the_connection(data: bytes, monkeypatch: pytest.Monke
         join(c, 0, 1).sock.close()
 
 
+@pytest.mark.slow
 def test_a_client_that_sends_random_data_forever_is_disconnected() -> None:
     with Coordinator(1, SECRET, "127.0.0.1") as c, socket.create_connection(addresses.split(c.address)) as client:
         with contextlib.suppress(OSError):

@@ -114,6 +114,7 @@ def test_the_terminal_has_a_row_for_each_machine():
     assert "0 (<b>0) lost 33% 50 50% 5.0 MB 1 (<b>1) training, leads 33% 100 80 50%" in text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_old_log", [True, False], ids=["returned", "replacement"])
 def test_a_machine_shows_what_happened_while_it_was_away(has_old_log):
     timed = TimedRun().train(10).train(500, without=0)

@@ -384,6 +384,7 @@ def test_other_machines_send_events_to_the_page(tmp_path: Path) -> None:
     assert len(said) == 1 and "trying again" in said[0]
 
 
+@pytest.mark.slow
 def test_a_run_of_many_agents_and_steps_is_drawn_quickly() -> None:
     """What a page is given stays small; ``python -m benchmarks monitoring.costs`` measures its time."""
     told = Run("large")

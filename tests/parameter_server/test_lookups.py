@@ -72,6 +72,7 @@ def test_rows_that_are_looked_up_respect_the_staleness_limit(staleness: int | No
     trained(ServerOptions(staleness, slot=160, lazy=True), seed, epochs=1 + seed)
 
 
+@pytest.mark.slow
 @STALENESS
 def test_a_pull_returns_all_rows(staleness: int | None) -> None:
     it = trained(ServerOptions(staleness, slot=160, lazy=True), 5)

@@ -362,6 +362,7 @@ def test_delay_compensation_of_tables_uses_the_version_of_each_row() -> None:
 # -- whatever the staleness ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(data=st.data(), staleness=st.sampled_from([None, 1, 3]))
 def test_the_staleness_histogram_matches_the_history(data: st.DataObject, staleness: int | None) -> None:

@@ -39,6 +39,7 @@ def simulate(size, function, *arguments):
     return [results[rank] for rank in range(size)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", first_and_proofs([range(3), *(range(i, i + 50) for i in (3, 53, 103))]), ids=str)
 def test_random_scripts_compute_what_the_reference_of_the_rule_does(seeds):
     for seed in seeds:
@@ -50,6 +51,7 @@ def test_random_scripts_compute_what_the_reference_of_the_rule_does(seeds):
             assert_same_weights(seen, of_rank, script)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "strategy"), first_and_proofs(list(enumerate(ALL * 3))))
 def test_random_scripts_see_what_they_wrote_and_swaps_change_no_bit(seed, strategy):
     script = draw_script(seed, 2)
@@ -89,6 +91,7 @@ def broadcast(agent, model, optimizer, step):
         optimizer.param_groups[0]["lr"] = 0.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "load", "round_bytes"),
     first_and_proofs(
@@ -119,6 +122,7 @@ def synchronize_and_freeze(agent, model, optimizer, step):
         model.weights[1].requires_grad_(False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "round_bytes"), first_and_proofs([*((one, 0) for one in ALL), *((one, 256) for one in ALL[:5])])
 )

@@ -39,6 +39,7 @@ def test_the_page_has_examples() -> None:
     assert len(EXAMPLES) >= 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "batches", "iteration", "counters"), EXAMPLES)
 def test_a_loop_counts_as_the_page_says(strategy: str, batches: str, iteration: str, counters: str) -> None:
     found = []

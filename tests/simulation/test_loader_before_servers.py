@@ -24,6 +24,7 @@ def loader_last(s):
     train(s, s.shard())
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("strategy", ["bsp", "asp"])
 @pytest.mark.parametrize("accidents", [[], [Accident("kill", 1, 4)]], ids=["calm", "restart"])

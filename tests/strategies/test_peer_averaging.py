@@ -176,6 +176,7 @@ def test_randomk_gossip_reaches_consensus() -> None:
     assert distance(xs) < 1e-9
 
 
+@pytest.mark.slow
 def test_gossip_with_int8_converges_up_to_rounding_errors() -> None:
     world, xs = Simulator(6), numbers(6, dtype=torch.float32)
     first = distance(xs)

@@ -181,6 +181,7 @@ def test_owners_know_the_centre_of_every_agent_exactly_with_lossy_codecs(codec: 
             assert torch.equal(agents[rank].codec_slot.state["base"][mine], given)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("codec", ["int4", "topk(0.5)", "feedback(topk(0.5))"])
 def test_codec_errors_of_an_answer_are_corrected_by_later_answers(codec: str) -> None:

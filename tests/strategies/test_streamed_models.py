@@ -193,6 +193,7 @@ def test_with_faults_survivors_have_the_recomputed_weights_and_train_every_sampl
     assert tally.outcomes["ended"] > len(seeds) * 3 // 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["diloco", "diloco(outer=adaptive)"])
 def test_the_rounds_of_a_model_with_a_large_embedding_use_a_fifth_of_its_size(strategy: str) -> None:
     net = nn.Sequential(nn.Embedding(4001, 64), *(nn.Linear(64, 64) for _ in range(60)))

@@ -31,7 +31,12 @@ TESTS = {
 
 
 def mark_smoke_tests(items: Sequence[pytest.Item]) -> None:
-    """Mark the cases of these tests as ``smoke``. Cases that are proofs stay proofs."""
+    """Mark the cases of these tests as ``smoke``. Cases that are proofs stay proofs.
+
+    Those of ``stretto join`` share a worker, so that only one has to import the frameworks.
+    """
     for item in items:
         if item.name.partition("[")[0] in TESTS.values():
             item.add_marker("smoke")
+            if item.path.parent.name == "joined" and not item.get_closest_marker("proof"):
+                item.add_marker(pytest.mark.xdist_group("joined capabilities"))

@@ -156,6 +156,7 @@ def test_an_empty_secret_is_refused() -> None:
         Handshake("", DIALER, is_dialer=True)
 
 
+@pytest.mark.slow
 @given(
     dials=st.booleans(),
     chunks=st.lists(st.binary(max_size=80), max_size=30),

@@ -129,6 +129,7 @@ def test_fuzz_tables_are_parsed_or_raise_an_error(content: bytes) -> None:
     assert all(len(row) == len(table.header) for row in table.rows) and len(table.rows) == len(table.lines)
 
 
+@pytest.mark.slow
 def test_a_workbook_is_read_with_its_types_and_sheets(tmp_path: Path) -> None:
     book = pytest.importorskip("openpyxl").Workbook()
     book.active.title = "Notes"

@@ -33,6 +33,7 @@ def decimal_commas(text: str) -> str:
     return text.replace(".0\n", ",0\n").replace(".5\n", ",5\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     [

@@ -101,6 +101,7 @@ def test_the_file_is_found_in_the_directory_or_its_subfolder(tmp_path: Path, ins
     }
 
 
+@pytest.mark.slow
 def test_only_an_explicit_directory_must_contain_ratings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from click.testing import CliRunner
 

@@ -165,6 +165,7 @@ def test_a_mistyped_model_is_not_looked_up(monkeypatch: pytest.MonkeyPatch) -> N
         workloads.get("text").with_model("wrds")
 
 
+@pytest.mark.slow
 @pytest.mark.xdist_group("frameworks")  # (for its import of transformers)
 def test_a_pretrained_model_is_fine_tuned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("transformers")
@@ -188,6 +189,7 @@ def write_photos(folder: Path, count: int = 12) -> Path:
     return folder
 
 
+@pytest.mark.slow
 def test_images_of_ones_own_are_learned(tmp_path: Path) -> None:
     write_photos(tmp_path / "photos" / "photos")
     (tmp_path / "photos" / "__MACOSX").mkdir()

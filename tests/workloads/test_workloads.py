@@ -441,6 +441,7 @@ def make_fifo() -> Iterator[Callable[[Path], int]]:
         os.close(pipe)
 
 
+@pytest.mark.slow
 def test_fashion_mnist_is_read_if_the_data_are_available() -> None:
     data = workloads.get("fashion-mnist").load(given("fashion-mnist"))
     assert data.train[0].shape == (60_000, 1, 28, 28) and data.test[1].bincount().tolist() == [1000] * 10
@@ -469,6 +470,7 @@ def test_the_last_tenth_of_shakespeare_is_for_testing() -> None:
     assert x[0, :6].tolist() == [18, 47, 56, 57, 58, 1]  # "First "
 
 
+@pytest.mark.slow
 def test_a_gpt_learns_shakespeare() -> None:
     whole, data = workloads.get("shakespeare"), given("shakespeare")
 
