@@ -93,6 +93,21 @@ def plain(interrupts=False):
         Path("model.pt").write_text("barely trained")
 
 
+def insisting():
+    """Its loss allows no slices, and it refuses the folder of an earlier start."""
+    Path("out").mkdir()
+    Path("out/log").write_text("begun")
+    Path("notes").unlink()
+    Path("notes").write_text("new")
+    model = torch.nn.Linear(4, 4)
+    optimizer = torch.optim.SGD(model.parameters())
+    loader = DataLoader(torch.randn(96, 4), 4)
+    print(len(loader))
+    for x in loader:
+        torch.nn.functional.cross_entropy(model(x) @ x.T, torch.arange(len(x))).backward()
+        optimizer.step()
+
+
 def rotating():
     model = Model(4, 4)
     optimizer = torch.optim.SGD(model.parameters())

@@ -64,6 +64,14 @@ def test_the_length_of_a_plain_loop_does_not_ask_for_divided_epochs(plan):
     assert found["steps"] == 1000 and {row["division"] for row in found["forecasts"]} == {"slices"}
 
 
+def test_a_script_that_must_start_again_may_insist_on_a_new_folder(plan):
+    Path("notes").write_text("from before")
+    found = plan("insisting")
+    assert {row["division"] for row in found["forecasts"]} == {"epochs"} and "starts once more" in found["said"]
+    assert Path("notes").read_text() == "from before"
+    assert len(list(Path().glob(".before-restart/**/out/log"))) == 1
+
+
 def test_the_saves_of_a_loop_neither_replace_nor_delete_a_checkpoint(plan):
     Path("0.pt").write_text("trained for a week")
     assert plan("rotating")["step"]

@@ -9,11 +9,13 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from itertools import pairwise
 from statistics import median_low
 from typing import Final, NamedTuple
+
+from msgspec import structs
 
 from stretto.core.logging import logger
 from stretto.errors import ScriptFailed, StrettoError, UsageError
@@ -22,7 +24,7 @@ from stretto.hooks.messages import Resume
 from stretto.joined.forecast.gradient_timer import GradientTimer
 from stretto.joined.forecast.profile import DRY_RUN_MACHINES, ScriptProfile
 from stretto.joined.launch import Launch
-from stretto.joined.machine.earlier_files import remove_unused_folders
+from stretto.joined.machine.earlier_files import remove_unused_folders, set_aside
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.script import RunningScript
 from stretto.joined.protocol.divisions import settle_division
@@ -45,41 +47,54 @@ class _Interval(NamedTuple):
     seconds: float
 
 
-def profile_command(launch: Launch, division: str = "") -> ScriptProfile:
-    """Time the first steps of the command.
+def profile_command(launch: Launch) -> ScriptProfile:
+    """Time the first steps of the command. It starts as often as it would in a run.
 
     Raises:
         StrettoError: it has failed or has not trained, or a run would refuse it.
     """
-    config = RunConfig(options=launch.options, machines=DRY_RUN_MACHINES, division=division, fills_shares=True)
-    memory = SharedMemory()
-    try:
-        with _cleaning_up(RunningScript(launch, config, 0, memory, Briefing(leads=False), is_dry_run=True)) as script:
-            run = _DryRun(script, memory)
-            first = run.wait_for_report()
-            if first is None:
-                raise _ended_early(script.exit_code)
-            chosen = settle_division(config, [Participant(0, script.global_step, first)])
-            if division or chosen.division == first.data.division:
-                return replace(run.time_steps(first), reason=chosen.reason)
-    finally:
-        os.close(memory.file)
-    profile = profile_command(launch, chosen.division)  # (a run would restart the command too)
+    config = RunConfig(options=launch.options, machines=DRY_RUN_MACHINES, division="", fills_shares=True)
+    with _start(launch, config) as (script, run):
+        if (first := run.wait_for_report()) is None:
+            raise _ended_early(script.exit_code)
+        chosen = settle_division(config, [Participant(0, script.global_step, first)])
+        if chosen.division == first.data.division:
+            return replace(run.time_steps(first), reason=chosen.reason)
+    profile = _profile_again(launch, structs.replace(config, division=chosen.division), script)
     return replace(profile, reason=chosen.reason, whole=first.data if profile.timed_division.has_shards else None)
 
 
+def _profile_again(launch: Launch, config: RunConfig, discarded: RunningScript | None) -> ScriptProfile:
+    """If the script refuses the files that the ``discarded`` start has created, it gets one more try without them."""
+    with _start(launch, config) as (script, run):
+        if (first := run.wait_for_report()) is not None:
+            settle_division(config, [Participant(0, script.global_step, first)])  # (raises what a run would refuse)
+            return run.time_steps(first)
+        if discarded is None or not any(map(os.path.lexists, discarded.files_of_set_up)):
+            raise _ended_early(script.exit_code)
+    logger.warning("the script starts once more, without the files that its first start has created")
+    set_aside(script.undo_log, discarded.files_of_set_up, since=discarded.undo_log.config.started)
+    return _profile_again(launch, config, None)
+
+
 @contextmanager
-def _cleaning_up(script: RunningScript) -> Iterator[RunningScript]:
+def _start(launch: Launch, config: RunConfig) -> Iterator[tuple[RunningScript, _DryRun]]:
+    with ExitStack() as cleanup:
+        memory = SharedMemory()
+        cleanup.callback(os.close, memory.file)
+        script = RunningScript(launch, config, 0, memory, Briefing(leads=False), is_dry_run=True)
+        cleanup.callback(_end, script)
+        yield script, _DryRun(script, memory)
+
+
+def _end(script: RunningScript) -> None:
     """New files stay, since they may be downloads."""
-    try:
-        yield script
-    finally:
-        script.close()
-        created = script.files_of_set_up
-        remove_unused_folders(created)
-        if left := sorted({path for path in created if path.is_relative_to(script.folder) and path.exists()}):
-            names = repr(os.path.relpath(left[0])) + (f" and {len(left) - 1:,} more" if left[1:] else "")
-            logger.warning(f"the script has left {names}. Move that away if it would resume from it, or refuse it")
+    script.close()
+    created = script.files_of_set_up
+    remove_unused_folders(created)
+    if left := sorted({path for path in created if path.is_relative_to(script.folder) and path.exists()}):
+        names = repr(os.path.relpath(left[0])) + (f" and {len(left) - 1:,} more" if left[1:] else "")
+        logger.warning(f"the script has left {names}. Move that away if it would resume from it, or refuse it")
 
 
 def _ended_early(exit_code: int | None) -> StrettoError:
