@@ -9,7 +9,7 @@ import pytest
 from stretto.hooks.gradient_messages import Gradients, ScalerState
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.run_state import RunState
-from stretto.joined.protocol.sync.contributions import find_unequal_choice, find_work, is_each_once, judge
+from stretto.joined.protocol.sync.contributions import find_work, is_each_once, judge
 
 SCALER = ScalerState(1024.0, 0)
 
@@ -29,7 +29,6 @@ def verdicts(norm_of, steps, **details):
         state = apply(state, verdict.event)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("can_recompute", [True, False])
 @pytest.mark.parametrize(("spike", "scaler"), [(100.0, None), (math.inf, SCALER)])
 def test_spikes_by_chance_make_no_machine_faulty(spike, scaler, can_recompute):
@@ -55,15 +54,3 @@ def test_a_micro_batch_that_is_there_twice_is_noticed_although_the_fractions_add
     assert is_each_once({0: offer(0), 1: offer(1)})
     assert not is_each_once({0: offer(0), 1: offer(0)})
     assert not is_each_once({0: offer(0), 1: replace(offer(1), count=3)})
-
-
-@pytest.mark.parametrize(
-    ("scale", "scheduler_step", "choice"),
-    [(512.0, 7, None), (512.0, 8, "learning rates"), (1024.0, 7, "learning rates")],
-)
-def test_a_scheduler_that_an_overflow_has_held_back_is_no_choice_of_the_script(scale, scheduler_step, choice):
-    offers = {
-        0: offer(0, rates=(0.1,), scaler=ScalerState(1024.0, 0, (8,))),
-        1: offer(0, rates=(0.2,), scaler=ScalerState(scale, 0, (scheduler_step,))),
-    }
-    assert find_unequal_choice(offers, frozenset()) == choice

@@ -126,7 +126,7 @@ def test_rounded_gradients_stay_close_to_the_script_alone(compare, seed):
         assert f"rounded to {bits} bits in" in both.said
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, among="^4$")  # (one of its machines overflows in a local step)
 @pytest.mark.parametrize("seed", SEEDS[:40])
 def test_after_local_steps_the_machines_all_reduce_one_model_again(compare, seed, monkeypatch):
     changing_link.fail_and_recover(monkeypatch.setattr, changing_link.CADENCES[seed % len(changing_link.CADENCES)])

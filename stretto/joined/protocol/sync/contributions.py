@@ -16,7 +16,7 @@ from itertools import combinations
 from statistics import median_low
 from typing import Final, NamedTuple, TypeAlias
 
-from stretto.hooks.gradient_messages import Gradients, Proceed, ScalerState
+from stretto.hooks.gradient_messages import Gradients, Proceed
 from stretto.joined.protocol.events import GradientsJudged
 from stretto.joined.protocol.sharing import AllReduceState, Suspicion
 
@@ -143,23 +143,14 @@ def find_unequal_choice(offers: Offers, returned: frozenset[int]) -> str | None:
     """Return what scripts with slices have chosen differently, as by their own counts of samples or by their losses.
 
     A script that has ``returned`` may get its rate only just before its update, so the rounds compare that one.
-    The same holds after an overflow in a local step: the all-reduce then aligns the scalers and their schedulers.
     """
     for pair in combinations(offers, 2):
         one, other = (offers[machine] for machine in pair)
-        are_level = returned.isdisjoint(pair) and not _differ_by_overflows(one.scaler, other.scaler)
-        if are_level and _differ(one.rates, other.rates):
+        if returned.isdisjoint(pair) and _differ(one.rates, other.rates):
             return "learning rates"
         if one.micro_batches == other.micro_batches and _differ(one.factors, other.factors):
             return "factors for their loss"
     return None
-
-
-def _differ_by_overflows(one: ScalerState | None, other: ScalerState | None) -> bool:
-    """Return whether two scripts have skipped different steps, and their newest schedulers have skipped them too."""
-    if one is None or other is None or (one.scale, one.growth_tracker) == (other.scale, other.growth_tracker):
-        return False
-    return one.scheduler_steps[-1:] != other.scheduler_steps[-1:]
 
 
 def _differ(one: Sequence[float | None], other: Sequence[float | None]) -> bool:

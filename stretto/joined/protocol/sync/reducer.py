@@ -225,7 +225,10 @@ def _count(state: RunState, verdict: contributions.Verdict) -> RunState:
 
 
 def _compare_choices(state: RunState, step: int, offers: Offers) -> list[events.Event]:
-    if (choice := contributions.find_unequal_choice(offers, state.sharing.returned)) is None:
+    # A GradScaler may have skipped a local step on one machine only. This all-reduce aligns their schedulers.
+    follows_local_steps = state.all_reduce.step < step - 1
+    returned = frozenset(offers) if follows_local_steps else state.sharing.returned
+    if (choice := contributions.find_unequal_choice(offers, returned)) is None:
         return []
     return [events.DeviationFound(because(Cause.UNEQUAL_CHOICES, choice, step), is_grave=True)]
 
