@@ -251,6 +251,8 @@ def test_a_supervisor_is_not_started_while_another_program_has_its_port(project:
         process.kill()
     wait_until(lambda: not project.processes())
     port, attach = find_run(None).hosts[1].port, [sys.executable, "-m", "stretto", "attach"]
+    # A killed process loses its environment, by which it is found, before its sockets.
+    wait_until(lambda: all(one.laddr.port != port or one.status != "LISTEN" for one in psutil.net_connections("tcp")))
     with (
         socket.create_server(("127.0.0.1", port)) as other,
         subprocess.Popen(attach, stderr=subprocess.PIPE, text=True) as launcher,
