@@ -61,7 +61,7 @@ class SyncSchedule:
 
     @property
     def _may_sync_again(self) -> bool:
-        """A machine with one batch more or less may call a further optimizer, and sync again. Then all must."""
+        """Whether a machine with one batch more or less may call another optimizer, so that all must sync again."""
         return self._counter.calls.may_go_on and self._settings.options.strategy is None
 
     def awaits_last_step(self, epoch: EpochProgress) -> bool:
@@ -88,7 +88,7 @@ class SyncSchedule:
         """Call it when the counter has counted an optimizer's call."""
         self._is_fully_synced = False
         if not added_steps:
-            # A further optimizer repeats the full sync of its step, also in a rank that this sync has admitted.
+            # The other machines repeat their full sync after this optimizer, so a rank that has caught up must too.
             self.needs_full_sync |= has_trained and self._has_skipped_full_sync
             return
         self._has_skipped_full_sync = False
