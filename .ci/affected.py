@@ -21,13 +21,16 @@ FEATURES = {"stretto.autotune", "stretto.parallel", "stretto.parameter_server", 
 """An agent loads these from higher layers; see stretto/core/features.py."""
 PACKAGE = r"stretto\.(?:hooks\.shared|\w+)"
 """All layers import hooks.shared, but few import the other hooks. So it counts as a package of its own."""
+ALWAYS = ("tests/docs/", "tests/core/test_decoding.py")
+"""These tests search whole folders, so any change can affect them."""
 NO_TESTS_COLLECTED = 5
 
 
 def name_of(path: Path) -> str:
     """Return the name by which others use a file: its package in Stretto, or else the name of its module or folder."""
     if path.parts[0] == "stretto":
-        return re.findall(PACKAGE, ".".join(path.parts).replace("__main__", "cli"))[0]
+        package = re.match(PACKAGE, ".".join(path.parts).replace("__main__", "cli"))
+        return package[0] if package else str(path)
     if path.parts[0] != "tests":
         return Path(path.parts[0]).stem.lstrip(".").partition(".")[0]
     if path.name == "conftest.py":
@@ -68,7 +71,7 @@ def names_used_by(path: Path, text: str) -> set[str]:
 def find_affected(changed: Collection[str], root: Path = ROOT) -> list[Path]:
     """Return the test files that a change to these files can affect. All paths are relative to ``root``."""
     folders = "stretto", "tests", "examples", "benchmarks"
-    files = sorted(file.relative_to(root) for folder in folders for file in (root / folder).rglob("*.py"))
+    files = sorted(file.relative_to(root) for folder in folders for file in (root / folder).rglob("[!.]*.py"))
     tests = [file for file in files if file.parts[0] == "tests" and file.name.startswith("test_")]
     if SETTINGS.intersection(changed):
         return tests
@@ -76,20 +79,21 @@ def find_affected(changed: Collection[str], root: Path = ROOT) -> list[Path]:
     names = {name for file in changed for name in names_changed_by(Path(file))}
     while more := {name_of(file) for file, used in uses.items() if used & names} - names:
         names |= more
-    return [file for file in tests if str(file) in changed or names & {*uses[file], f"stretto.{file.parts[1]}"}]
+    certain = {*changed, *(str(file) for file in tests if changed and str(file).startswith(ALWAYS))}
+    return [file for file in tests if str(file) in certain or names & {*uses[file], f"stretto.{file.parts[1]}"}]
 
 
 def find_changes(since: str) -> set[str]:
     """Return the files that have changed since this branch left ``since``, whether they are committed or not."""
     changes = set()
     for words in (
-        ("diff", "--name-only", "--no-renames", "--merge-base", since),
-        ("ls-files", "-o", "--exclude-standard"),
+        ("diff", "-z", "--name-only", "--no-renames", "--merge-base", since),
+        ("ls-files", "-z", "-o", "--exclude-standard"),
     ):
         git = subprocess.run(["git", *words], cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False)
         if git.returncode:
             sys.exit(f"git cannot list the changes since {since}; name another commit with: make affected SINCE=COMMIT")
-        changes.update(git.stdout.splitlines())
+        changes.update(git.stdout.split("\0")[:-1])
     return changes
 
 

@@ -121,6 +121,7 @@ PROJECT = {
         ("tests/conftest.py", "command core fixture page script"),
         ("constraints.txt", "command core fixture page script"),
         ("LICENSE", ""),
+        ("stretto/.errors.py.swp", ""),
     ],
 )
 def test_a_change_affects_the_tests_that_reach_it(changed, expected, tmp_path, monkeypatch):
@@ -130,3 +131,11 @@ def test_a_change_affects_the_tests_that_reach_it(changed, expected, tmp_path, m
     monkeypatch.syspath_prepend(ROOT / ".ci")
     found = importlib.import_module("affected").find_affected([changed], tmp_path)
     assert sorted(file.stem.removeprefix("test_") for file in found) == expected.split()
+
+
+@pytest.mark.slow
+def test_in_this_project_a_change_in_a_high_layer_spares_the_tests_of_low_ones(monkeypatch):
+    monkeypatch.syspath_prepend(ROOT / ".ci")
+    found = set(importlib.import_module("affected").find_affected(["stretto/rl/__init__.py"]))
+    assert found >= files_in(["tests/rl", "tests/docs", "tests/core/test_decoding.py"])
+    assert len(found) < len(FILES) / 2

@@ -19,7 +19,7 @@ TESTS = {
     "divided evaluation": "test_each_machine_evaluates_a_part_and_gets_the_metrics_of_all_samples",
     "TRL, and divided generation": "test_grpo_with_fixed_completions_has_the_weights_of_the_script_alone",
     "--resume": "test_a_resume_is_exact_under_all_reduce",
-    "stretto plan": "test_the_forecast_names_the_division_that_the_run_chooses",
+    "the forecast": "test_the_forecast_names_the_division_that_the_run_chooses",
     "a loop needs no resume code": "test_a_restarted_loop_neither_computes_nor_loads_nor_prints_its_finished_steps",
     "the dashboard": "test_the_page_of_joined_machines_shows_a_loss_and_a_return",
     "the three calls of the library": "test_the_quick_start_trains_in_two_agents",
