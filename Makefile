@@ -76,6 +76,7 @@ test: $(STAMP)
 	@$(MAKE) --no-print-directory -j 2 _tests lint _doctests
 	$(call say,make test has passed)
 	@echo "It leaves out most slow tests and those on a stand-in for a GPU (make slow), and the proofs (make proofs)."
+	@echo "Those try the other strategies and topologies, cloud buckets, Keras, and public programs such as axolotl."
 	@echo "To run the slow tests that your changes can affect: make affected"
 
 _tests: $(PAGES) $(COMPILED)

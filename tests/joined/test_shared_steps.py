@@ -77,7 +77,7 @@ def test_the_all_reduce_trains_the_model_of_one_machine(share, loop, arguments):
     assert joined.get("cached") == expected.get("cached")
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, among="True-False")
 @pytest.mark.parametrize(("returns", "plateau"), [(True, False), (True, True), (False, False)])
 def test_under_trainer_a_failure_changes_nothing(share, returns, plateau):
     arguments = {"epochs": 6, "dies_at": 30, "returns": returns, "plateau": plateau}
