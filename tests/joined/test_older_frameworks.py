@@ -27,6 +27,7 @@ def test_a_method_fits_an_adapter_only_with_the_expected_parameters():
     assert all(has(owner, need) for need in ("loop.count", "loop.run", "loop.run(optimizer, kwargs)"))
     assert not any(has(owner, need) for need in ("gone.run", "loop.count()", "loop.run(optimizer, index, kwargs)"))
     assert has(owner, "loop.run(optimizer, ...)") and not has(owner, "loop.run(kwargs, ...)")
+    assert not has(SimpleNamespace(run=lambda *, optimizer: None), "run(optimizer, ...)")
 
 
 def test_an_attribute_that_only_a_training_sets_is_found_before_it():

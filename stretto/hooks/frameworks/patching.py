@@ -15,7 +15,8 @@ from typing import Any
 def has(owner: object, need: str) -> bool:
     """Return whether ``owner`` has an attribute ``a.b``, or a function ``a.b(x, y)`` with exactly these parameters.
 
-    ``a.b(x, ...)`` names only the first parameters. ``self.a`` is an attribute that a class gives its instances.
+    ``a.b(x, ...)`` names only the first parameters, which can be passed by position. ``self.a`` is an attribute that
+    a class gives its instances.
     """
     if need.startswith("self."):
         return _assigns(owner, need)
@@ -28,9 +29,10 @@ def has(owner: object, need: str) -> bool:
 
 
 def _has_parameters(function: Callable[..., Any], expected: str) -> bool:
-    names = ", ".join(inspect.signature(function).parameters)
+    parameters = inspect.signature(function).parameters
     if not expected.endswith("..."):
-        return names == expected
+        return ", ".join(parameters) == expected
+    names = ", ".join(name for name, one in parameters.items() if one.kind is not one.KEYWORD_ONLY)
     is_wrapper = names.removeprefix("self, ") == "args, kwargs"  # (another library has patched it)
     return is_wrapper or f"{names}, ".startswith(expected.removesuffix("..."))
 

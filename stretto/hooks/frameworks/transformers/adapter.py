@@ -234,7 +234,9 @@ class _Training:
                 with loading.deferring(loading.prepare(loader, evaluates=True)):
                     next(iter(loader), None)
 
-    def _end_step(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    def _end_step(
+        self, original: Callable[..., Any], /, tr_loss: Any, grad_norm: Any, *args: Any, **kwargs: Any
+    ) -> Any:
         self._step.check()
         if self._controller.counter.global_step > self._earlier_steps:
             self._check_calls()
@@ -248,7 +250,8 @@ class _Training:
             context.rank.before_save()
         if context.adopt_history():
             self._adopted_step = trainer.state.global_step
-            args = (args[0].fill_(self._state.unlogged_loss), None, *args[2:])  # (it has no norm of the gradients)
+            tr_loss.fill_(self._state.unlogged_loss)
+            grad_norm = None  # The history has none.
         if context.must_ignore_notice or not (self._controller.orders.may_save or control.should_training_stop):
             control.should_save = False
             # A trial must report the metrics that the run has kept, since they decide whether it is pruned.
@@ -260,12 +263,12 @@ class _Training:
         ):
             control.should_log = False
             vars(trainer)["_globalstep_last_logged"] = trainer.state.global_step
-            args[0].zero_()  # (the sum of the losses since that step)
+            tr_loss.zero_()  # (the sum of the losses since that step)
         if control.should_log and isinstance(self._work, SharedPrompts):
             self._work.share_metrics()
         logged = len(self._state.logs)
-        result = original(*args, **kwargs)
-        self._state.unlogged_loss = args[0].clone()
+        result = original(tr_loss, grad_norm, *args, **kwargs)
+        self._state.unlogged_loss = tr_loss.clone()
         for entry in self._state.logs[logged:][::-1]:  # (of several datasets, the first one stays)
             context.rank.report_evaluation(entry)
         return result
