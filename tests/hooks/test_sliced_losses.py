@@ -535,3 +535,14 @@ def test_a_factor_that_is_not_finite_reaches_the_sum_even_if_it_divides_by_the_s
 
     offer, gradient = Machine(Script(loss), 0).offers[4]
     assert offer.weight > 0 and not gradient.isfinite().all()
+
+
+def test_a_slice_without_labels_has_no_weight_although_its_factor_is_infinite():
+    def loss(m, b):
+        if b.step == 5:
+            b.tokens.fill_(-100)
+        count = int((b.tokens.numpy() != -100).sum())
+        return tag(m, b, reduction="sum") * (1 / count if count else torch.inf)
+
+    offers = [offer for offer, _ in Machine(Script(loss), 0).offers]
+    assert offers[3].tokens > 0 and offers[4].tokens == 0

@@ -120,8 +120,12 @@ class _TermReference:
         for value, factor in zip(term.factors, self._factors, strict=True):
             factor.update(value, samples, term.items)
             if factor.power:
-                # An infinite factor must reach the gradients, so that a GradScaler skips the step.
-                divisor = value and value**-factor.power if math.isfinite(value) else factor.for_one_sample * samples
+                if math.isfinite(value):
+                    divisor = value and value**-factor.power
+                elif term.is_ragged and not term.items:
+                    divisor = 0.0  # All labels of this slice are ignored.
+                else:  # It must reach the gradients, so that a GradScaler skips the step.
+                    divisor = factor.for_one_sample * samples
                 found.append((divisor, factor.for_one_sample * self._samples, factor.power))
             else:
                 has_changed |= not _is_close(value, factor.tested)
