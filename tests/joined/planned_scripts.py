@@ -97,6 +97,7 @@ def insisting():
     """Its loss allows no slices, and it refuses the folder of an earlier start."""
     Path("out").mkdir()
     Path("out/log").write_text("begun")
+    os.utime("out/log", (0, 0))  # (as a copied or unpacked file, it seems old)
     Path("notes").unlink()
     Path("notes").write_text("new")
     model = torch.nn.Linear(4, 4)

@@ -70,6 +70,7 @@ def test_a_script_that_must_start_again_may_insist_on_a_new_folder(plan):
     assert {row["division"] for row in found["forecasts"]} == {"epochs"} and "starts once more" in found["said"]
     assert Path("notes").read_text() == "from before"
     assert len(list(Path().glob(".before-restart/**/out/log"))) == 1
+    assert found["said"].count("the script has left") == 1 and "has left 'out'" in found["said"]
 
 
 def test_the_saves_of_a_loop_neither_replace_nor_delete_a_checkpoint(plan):

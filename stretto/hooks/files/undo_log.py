@@ -88,6 +88,10 @@ class UndoLog:
             move_file(original, place)
         return list(places.values())
 
+    def list_replaced(self) -> set[Path]:
+        """Return the paths whose originals are held."""
+        return {path for _, path in self._list()}
+
     def _list(self) -> list[tuple[Path, Path]]:
         return [(one, "/" / one.relative_to(self._originals)) for one in walk_files(self._originals)]
 

@@ -9,9 +9,10 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from itertools import pairwise
+from pathlib import Path
 from statistics import median_low
 from typing import Final, NamedTuple
 
@@ -19,6 +20,7 @@ from msgspec import structs
 
 from stretto.core.logging import logger
 from stretto.errors import ScriptFailed, StrettoError, UsageError
+from stretto.hooks.files.undo_log import walk_files
 from stretto.hooks.leader_messages import Answer, Briefing
 from stretto.hooks.messages import Resume
 from stretto.joined.forecast.gradient_timer import GradientTimer
@@ -53,48 +55,64 @@ def profile_command(launch: Launch) -> ScriptProfile:
     Raises:
         StrettoError: it has failed or has not trained, or a run would refuse it.
     """
-    config = RunConfig(options=launch.options, machines=DRY_RUN_MACHINES, division="", fills_shares=True)
-    with _start(launch, config) as (script, run):
+    with closing(_Starts(launch)) as starts:
+        return _profile(
+            starts, RunConfig(options=launch.options, machines=DRY_RUN_MACHINES, division="", fills_shares=True)
+        )
+
+
+def _profile(starts: _Starts, config: RunConfig) -> ScriptProfile:
+    with starts.start(config) as (script, run):
         if (first := run.wait_for_report()) is None:
             raise _ended_early(script.exit_code)
         chosen = settle_division(config, [Participant(0, script.global_step, first)])
         if chosen.division == first.data.division:
             return replace(run.time_steps(first), reason=chosen.reason)
-    profile = _profile_again(launch, structs.replace(config, division=chosen.division), script)
+    profile = _profile_again(starts, structs.replace(config, division=chosen.division), script)
     return replace(profile, reason=chosen.reason, whole=first.data if profile.timed_division.has_shards else None)
 
 
-def _profile_again(launch: Launch, config: RunConfig, discarded: RunningScript | None) -> ScriptProfile:
+def _profile_again(starts: _Starts, config: RunConfig, discarded: RunningScript | None) -> ScriptProfile:
     """If the script refuses the files that the ``discarded`` start has created, it gets one more try without them."""
-    with _start(launch, config) as (script, run):
+    with starts.start(config) as (script, run):
         if (first := run.wait_for_report()) is not None:
             settle_division(config, [Participant(0, script.global_step, first)])  # (raises what a run would refuse)
             return run.time_steps(first)
         if discarded is None or not any(map(os.path.lexists, discarded.files_of_set_up)):
             raise _ended_early(script.exit_code)
     logger.warning("the script starts once more, without the files that its first start has created")
-    set_aside(script.undo_log, discarded.files_of_set_up, since=discarded.undo_log.config.started)
-    return _profile_again(launch, config, None)
+    created = {path for top in discarded.files_of_set_up for path in walk_files(top)}
+    set_aside(script.undo_log, created - discarded.replaced_files)
+    remove_unused_folders(discarded.files_of_set_up)
+    return _profile_again(starts, config, None)
 
 
-@contextmanager
-def _start(launch: Launch, config: RunConfig) -> Iterator[tuple[RunningScript, _DryRun]]:
-    with ExitStack() as cleanup:
-        memory = SharedMemory()
-        cleanup.callback(os.close, memory.file)
-        script = RunningScript(launch, config, 0, memory, Briefing(leads=False), is_dry_run=True)
-        cleanup.callback(_end, script)
-        yield script, _DryRun(script, memory)
+class _Starts:
+    """The starts of the command. Their new files stay, since they may be downloads."""
 
+    def __init__(self, launch: Launch) -> None:
+        self._launch = launch
+        self._created: set[Path] = set()
 
-def _end(script: RunningScript) -> None:
-    """New files stay, since they may be downloads."""
-    script.close()
-    created = script.files_of_set_up
-    remove_unused_folders(created)
-    if left := sorted({path for path in created if path.is_relative_to(script.folder) and path.exists()}):
-        names = repr(os.path.relpath(left[0])) + (f" and {len(left) - 1:,} more" if left[1:] else "")
-        logger.warning(f"the script has left {names}. Move that away if it would resume from it, or refuse it")
+    @contextmanager
+    def start(self, config: RunConfig) -> Iterator[tuple[RunningScript, _DryRun]]:
+        with ExitStack() as cleanup:
+            memory = SharedMemory()
+            cleanup.callback(os.close, memory.file)
+            script = RunningScript(self._launch, config, 0, memory, Briefing(leads=False), is_dry_run=True)
+            cleanup.callback(self._end, script)
+            yield script, _DryRun(script, memory)
+
+    def _end(self, script: RunningScript) -> None:
+        script.close()
+        remove_unused_folders(script.files_of_set_up)
+        created = set(script.files_of_set_up) - script.replaced_files
+        self._created |= {path for path in created if path.is_relative_to(script.folder)}
+
+    def close(self) -> None:
+        if left := sorted(filter(Path.exists, self._created)):
+            names = repr(os.path.relpath(left[0])) + (f" and {len(left) - 1:,} more" if left[1:] else "")
+            logger.warning(f"the script has left {names}. Move that away if it would resume from it, or refuse it")
 
 
 def _ended_early(exit_code: int | None) -> StrettoError:

@@ -73,6 +73,7 @@ class RunningScript:
         buffers: the latest copies, which each start of the command gets back.
         undo_log: has the originals of the files that this start of the command has replaced.
         files_of_set_up, files_of_training: what the first start of a default run has created, once it has ended.
+        replaced_files: the earlier files that it has replaced or deleted, once it has ended.
         released_at: when its ranks last went on after a sync point or an all-reduce, by ``time.monotonic``.
     """
 
@@ -96,6 +97,7 @@ class RunningScript:
         self._state_holders = StateHolders({}, [])
         self._life = LifeCycle(machine, launch.restarts, time.monotonic)
         self.released_at = time.monotonic()
+        self.replaced_files: set[Path] = set()
         self.files_of_set_up: list[Path] = []
         self.files_of_training: list[Path] = []
         self.names: dict[str, str] = {}
@@ -483,6 +485,7 @@ class RunningScript:
         of_set_up, of_training = NewFiles(self.undo_log.config.folder).read()
         self.files_of_set_up += of_set_up
         self.files_of_training += of_training
+        self.replaced_files |= self.undo_log.list_replaced()
         close_undo_log(self.undo_log, had_nothing_to_train=had_nothing_to_train)
 
 
