@@ -52,7 +52,8 @@ def load(name: str) -> Any:
     ("name", "library", "data", "options", "metric", "least"),
     [
         pytest.param(
-            *("finetune_banking", "transformers", "banking77", ["--samples", "5000"], "eval_accuracy", 0.05),
+            *("finetune_banking", "transformers", "banking77"),
+            *(["--samples", "5000", "--epochs", "2"], "eval_accuracy", 0.05),
             marks=pytest.mark.proof,
         ),
         pytest.param(
