@@ -156,7 +156,8 @@ class Arrival(Message):
         frozen: in the first arrival, a JSON list with a ``FrozenTensor`` for each tensor that is not trained.
         has_loaded_state: whether the first optimizer had a state before its first step.
         lacks_past: whether it has restarted with divided epochs, and its callbacks and schedulers are not the run's.
-        is_unannounced: whether a plain loop saves, evaluates or exits, where a script that catches up does not stop.
+        is_unannounced: whether a plain loop waits where a script that catches up does not: it saves, evaluates or
+            exits, or has called an optimizer that steps only now and then.
         takes_past_after: set once it has caught up in its shard. It then waits for a history of a later step than this.
         is_elastic_restart: whether torchrun has restarted the ranks.
         work, parts: the times of its shared steps, once enough of them are measured.

@@ -88,3 +88,27 @@ def test_a_script_that_is_admitted_after_its_first_training_updates_with_its_nex
     assert not controller.orders.may_update(ParameterSet(0, 0))
     CALLS["end_step"](controller)
     assert controller.orders.may_update(ParameterSet(1, 0))
+
+
+def update(controller, optimizer):
+    """Call an optimizer, and return whether it was allowed to change the weights."""
+    parameters = ParameterSet("ab".index(optimizer), 0)
+    may_update = controller.orders.may_update(parameters)
+    assert may_update != controller.orders.is_fast_forwarding
+    controller.end_step(parameters, EpochProgress())
+    return may_update
+
+
+@pytest.mark.parametrize("calls", ["ab" * 8, "abaa" * 5, "aba" * 6, "ababa" * 4, "aba" + "ab" * 6, "aaaa" + "ab" * 6])
+def test_a_script_that_is_admitted_while_it_lags_makes_exactly_the_updates_after_that_round(calls):
+    active = after()
+    active.syncs.request_sync()
+    admissions = 0
+    for made, call in enumerate(calls, 1):
+        update(active, call)
+        if active.syncs.is_due and not active.syncs.is_after_extra_call:
+            returning = after("begin_sync")
+            returning.end_sync(Resume(100, fast_forward_until=active.counter.global_step))
+            assert [update(returning, one) for one in calls] == [False] * made + [True] * (len(calls) - made)
+            admissions += 1
+    assert admissions > 3

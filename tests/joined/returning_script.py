@@ -1,4 +1,4 @@
-"""A loop with two optimizers, whose machine 1 fails and returns at the end of an epoch: ``SCRIPT KIND MACHINE``."""
+"""A loop with two optimizers, whose machine 1 fails and returns: ``SCRIPT KIND MACHINE``."""
 
 import os
 import signal
@@ -10,10 +10,16 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-STEPS_PER_EPOCH = 13
+MEETS_IN = 13
 FAILS_IN = 9
-KINDS = {"successor": 0, "in each third step": 3, "in each fifth step": 5}
-"""How often the second optimizer steps. Only each third step includes the last one of the epoch."""
+KINDS = {
+    "successor": (MEETS_IN, ()),
+    "in each third step": (MEETS_IN, range(1, 100, 3)),
+    "in each fifth step": (MEETS_IN, range(1, 100, 5)),
+    "between its optimizers": (30, range(1, 100, 3)),
+    "after a pause, within an epoch": (30, (1, *range(3, 100))),
+}
+"""The length of an epoch, and the steps in which the second optimizer follows the first one."""
 
 
 def wait_for(name):
@@ -21,15 +27,15 @@ def wait_for(name):
         time.sleep(0.02)
 
 
-def meet(step):
-    """Let the first sync point of the restarted script fall into the last step of the first epoch."""
+def meet(step, is_between):
+    """Let the first sync point of the restarted script fall into the step ``MEETS_IN``."""
     if MACHINE == "1" and not IS_BACK and step == FAILS_IN:
         Path("died").touch()
         os._exit(1)
     if IS_BACK and step == 2:
         wait_for("awaited")
         Path("back").touch()
-    if MACHINE == "0" and step == STEPS_PER_EPOCH:
+    if MACHINE == "0" and step == MEETS_IN and is_between == (KIND == "between its optimizers"):
         Path("awaited").touch()
         wait_for("back")
         time.sleep(2)
@@ -42,26 +48,27 @@ def update(model, optimizer, batch):
     optimizer.step()
 
 
-def main(period):
+def main(steps_per_epoch, steps_of_both):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
-    loader = DataLoader(torch.randn(4 * STEPS_PER_EPOCH, 4), 4)
+    loader = DataLoader(torch.randn(4 * steps_per_epoch, 4), 4)
     first, second = (torch.optim.SGD(layer.parameters(), 0.05, momentum=0.8) for layer in model)
     for epoch in range(3):
-        for step, batch in enumerate(loader, 1 + epoch * STEPS_PER_EPOCH):
-            meet(step)
-            update(model, first if period or not epoch else second, batch)
-            if period and step % period == 1:
+        for step, batch in enumerate(loader, 1 + epoch * steps_per_epoch):
+            meet(step, is_between=False)
+            update(model, first if steps_of_both or not epoch else second, batch)
+            if step in steps_of_both:
+                meet(step, is_between=True)
                 update(model, second, batch)
     torch.save({"weights": model.state_dict()}, f"{MACHINE}.pt")
 
 
 if __name__ == "__main__":
-    MACHINE = sys.argv[2]
+    KIND, MACHINE = sys.argv[1:3]
     IS_BACK = MACHINE == "1" and Path("died").exists()
     if "FORKED" in os.environ and MACHINE != "alone":  # (a fork runs no sitecustomize)
         from stretto.hooks.install import install
 
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         install()
-    main(KINDS[sys.argv[1]])
+    main(*KINDS[KIND])

@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.network, pytest.mark.slow]
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", returning_script.KINDS)
-def test_a_script_with_a_second_optimizer_can_return_at_the_end_of_an_epoch(join, kind):
+def test_a_script_with_a_second_optimizer_can_return(join, kind):
     file = returning_script.__file__
     assert forked.ForkedPopen([sys.executable, file, kind, "alone"]).wait() == 0
     ended = join(kind, "--divide=steps", file=file)

@@ -516,6 +516,7 @@ class Rank:
         loss, loss_weight = (
             self.losses.take()
         )  # (before the clock is read: the time of the device belongs to the steps)
+        is_saving = self.saves is not None and self.saves.is_syncing
         return Arrival(
             rank=self._connect().rank,
             ranks=self._connect().ranks,
@@ -541,7 +542,7 @@ class Rank:
             data=self._data.describe(),
             has_loaded_state=self._has_loaded_state,
             lacks_past=self.own_state.lacks_past,
-            is_unannounced=self.saves is not None and self.saves.is_syncing,
+            is_unannounced=is_saving or self._controller.syncs.is_after_extra_call,
             takes_past_after=self.history.known_step if self.own_state.awaits_past else None,
             is_elastic_restart=os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0",
         )

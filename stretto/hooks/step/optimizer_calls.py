@@ -32,6 +32,7 @@ class OptimizerCalls:
 
     Attributes:
         begins_step: whether the latest call was the first one of its step.
+        is_extra: whether it came after all calls that the step before has had.
     """
 
     def __init__(self) -> None:
@@ -43,6 +44,7 @@ class OptimizerCalls:
         self._occasional: set[ParameterSet] = set()
         """The sets that were updated again after a pause."""
         self.begins_step = False
+        self.is_extra = False
 
     @property
     def may_be_complete(self) -> bool:
@@ -53,6 +55,11 @@ class OptimizerCalls:
     def may_go_on(self) -> bool:
         """Whether a set that is updated now and then is missing from this step so far."""
         return not self._present >= self._occasional
+
+    @property
+    def lacks_previous_calls(self) -> bool:
+        """Whether a set that the step before has updated is missing from this step so far."""
+        return not self._present >= self._previous
 
     def would_begin_step(self, parameters: ParameterSet) -> bool:
         return parameters in self._present or not self._present
@@ -66,6 +73,7 @@ class OptimizerCalls:
             self._present = set()
         if parameters in self._seen and parameters not in self._previous:
             self._occasional.add(parameters)
+        self.is_extra = bool(self._previous) and self._present >= self._previous
         self._present.add(parameters)
 
     def can_exchange(self, *, needs_full_sync: bool) -> bool:

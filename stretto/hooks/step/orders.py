@@ -52,7 +52,17 @@ class RunOrders:
     @property
     def is_fast_forwarding(self) -> bool:
         """Whether the run has made the step in progress without this script."""
-        return self.fast_forwards(self._counter.current_step)
+        return self.fast_forwards(self._counter.current_step) or self._is_before_admission
+
+    @property
+    def _is_before_admission(self) -> bool:
+        """Whether the others have called a further optimizer in this step before the round that admitted this script.
+
+        Only a full sync does not wait for an optimizer that steps now and then.
+        """
+        step = self._counter.global_step
+        is_admitted_here = self.latest.is_active and self.fast_forwards(step) and step != self.latest.last_full_sync
+        return is_admitted_here and not self._training.is_run_by_trainer and self._counter.calls.lacks_previous_calls
 
     def may_update(self, parameters: ParameterSet) -> bool:
         """Return whether the optimizer that is about to step may change these parameters, and its own state."""

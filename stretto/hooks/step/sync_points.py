@@ -49,6 +49,11 @@ class SyncSchedule:
         return is_wanted and self._counter.calls.can_exchange(needs_full_sync=others_sync_fully)
 
     @property
+    def is_after_extra_call(self) -> bool:
+        """Whether an optimizer has stepped since the place in this step at which a script that catches up stops."""
+        return self._counter.calls.is_extra and not (self.needs_full_sync or self._training.is_run_by_trainer)
+
+    @property
     def is_due_before_save(self) -> bool:
         """Whether the script needs a sync point before it evaluates, saves or ends."""
         if self._phases.is_waiting or self._phases.current is Phase.INTERRUPTED:
