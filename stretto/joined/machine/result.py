@@ -203,7 +203,9 @@ class MachineResult:
 
         # A script with its past has replaced only what the leader's replaces too.
         has_past = division_of(config).fast_forwards and not script.has_false_past
-        declined = Path(script.undo_log.config.archive, f"{OWN}outdated" if has_past else "")
+        # Even an empty folder in the archive tells the backup that a script may have forgotten its best model.
+        archive = Path(script.undo_log.config.archive)
+        declined = archive.with_name(f"{OWN}outdated") if has_past else archive
         try:
             service.fetch(lambda: self._source, folder, may_replace=may_replace, declined=declined)
         except (OSError, StrettoError) as e:

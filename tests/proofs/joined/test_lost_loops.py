@@ -24,7 +24,8 @@ def test_a_loop_stops_in_its_own_epoch_with_its_own_best_model(tmp_path):
     command = (sys.executable, SCRIPT.name, str(pause))
 
     def join(hosts, *more):
-        options = (f"--hosts={hosts}", "--folder=~/work", "--copy", "--output=out", *more)
+        # Without its pause, a step is so short that the run would choose local steps on a busy machine.
+        options = (f"--hosts={hosts}", "--folder=~/work", "--copy", "--output=out", "--strategy=allreduce", *more)
         return lab.start("join", *options, "--", *command, "out")
 
     def scrap(name):
