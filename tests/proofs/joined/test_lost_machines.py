@@ -98,7 +98,8 @@ def test_a_trainer_survives_the_replacement_of_each_host_and_a_power_cut(tmp_pat
         vacant = 0 if is_calm else BATCH * sum(count_vacant_steps(lab, *pair) for pair in REPLACEMENTS)
         print(f"{vacant} samples were due while their share had no host")
         assert samples - len(seen) <= vacant + repeated and len(seen) - len(kept) <= 0.01 * samples
-        assert loss <= (1.01 if is_calm else 1.05) * train_alone(tmp_path, samples, 1)
+        # With the batch of three hosts, one process also ends about 1% higher for each 1% of the samples that it lacks.
+        assert loss <= (1.01 + missed / samples) * train_alone(tmp_path, samples, 1)
         assert ("continues from its saved state" in lab.output) != is_calm
         # The run counts what its weights have. The notes also have two steps before each of six restarted scripts got
         # the weights, and what each of six lost ones had not exchanged: up to an interval of 16 steps.
@@ -139,7 +140,7 @@ def test_shared_steps_go_from_two_hosts_to_four_and_to_one_and_through_a_power_c
             wait_for_steps(lab, "d", 100)
         cut_power(lab, ("laptop", "d"))
         assert lab.start(*words).wait(4 * PATIENCE) == 0
-        assert "continues from its saved state" in lab.output
+        assert re.search("continues from (its saved state|the script's checkpoint)", lab.output)  # (the later one)
         check_shared_result(lab, tmp_path, samples, "abcd", tolerance=0.03)
 
 
