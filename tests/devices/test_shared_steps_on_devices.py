@@ -24,6 +24,8 @@ def train(kind, machine):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(250, 35), nn.Tanh(), nn.Linear(35, 3)).to(DEVICE)
     x = torch.randn(400, 250)
+    targets = torch.zeros(400, 3)
+    targets[7] = 1e38 if kind == "amp" else 0
     if kind == "fsdp":
         model = fully_shard(model, mesh=DeviceMesh.from_group(dist.group.WORLD, DEVICE))
     else:
@@ -33,8 +35,8 @@ def train(kind, machine):
     for number, index in enumerate(DataLoader(range(len(x)), 5, sampler=DistributedSampler(x)), 1):
         with model.no_sync() if kind != "fsdp" and number % 2 else nullcontext():
             with torch.autocast(DEVICE, torch.float16, enabled=kind == "amp"):
-                loss = model(x[index].to(DEVICE)).float().square().mean()
-            scaler.scale(loss * (1e38 if kind == "amp" and 7 in index else 1)).backward()
+                loss = (model(x[index].to(DEVICE)).float() - targets[index].to(DEVICE)).square().mean()
+            scaler.scale(loss).backward()
         if number % 2 == 0:
             scaler.step(optimizer)
             scaler.update()
