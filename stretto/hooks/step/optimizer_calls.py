@@ -32,7 +32,7 @@ class OptimizerCalls:
 
     Attributes:
         begins_step: whether the latest call was the first one of its step.
-        is_extra: whether it came after all calls that the step before has had.
+        is_extra: whether this step had already updated all sets of the previous step before that call.
     """
 
     def __init__(self) -> None:

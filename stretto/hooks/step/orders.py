@@ -56,9 +56,9 @@ class RunOrders:
 
     @property
     def _is_before_admission(self) -> bool:
-        """Whether the others have called a further optimizer in this step before the round that admitted this script.
+        """Whether this step has an optimizer call left whose update is already in the weights that this script got.
 
-        Only a full sync does not wait for an optimizer that steps now and then.
+        An ordinary sync waits for all optimizers of the previous step. A full sync waits only for the regular ones.
         """
         step = self._counter.global_step
         is_admitted_here = self.latest.is_active and self.fast_forwards(step) and step != self.latest.last_full_sync

@@ -50,7 +50,7 @@ class SyncSchedule:
 
     @property
     def is_after_extra_call(self) -> bool:
-        """Whether an optimizer has stepped since the place in this step at which a script that catches up stops."""
+        """Whether a further optimizer has stepped after this step's usual sync point. Nobody can be admitted there."""
         return self._counter.calls.is_extra and not (self.needs_full_sync or self._training.is_run_by_trainer)
 
     @property
