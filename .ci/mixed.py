@@ -40,7 +40,9 @@ def compare(folder: Path) -> None:
     assert old["versions"] != new["versions"]
     torch.testing.assert_close(old["weights"], new["weights"], rtol=0, atol=0)
     for one, other in zip(old["seen"], new["seen"], strict=True):
-        assert len(one + other) == len({*one, *other}) == SAMPLES, "an epoch must have each sample once"
+        assert len({*one, *other}) == SAMPLES, "an epoch must have each sample"
+    # Earlier, both machines get a few whole batches, on which they test the loss.
+    assert len(old["seen"][-1] + new["seen"][-1]) == SAMPLES, "the last epoch must have each sample once"
     for result in (old, new):
         print(f"      {result['versions']}: {result['error']:.0%} of the variance is left")
         assert result["error"] < 0.3
