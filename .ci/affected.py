@@ -39,8 +39,8 @@ def name_of(path: Path) -> str:
 
 
 def names_changed_by(path: Path) -> set[str]:
-    """Tests often find their data through its folder, so a change to data counts for its folders too."""
-    is_data = path.parts[0] == "tests" and path.suffix not in (".py", ".cpp")
+    """Tests often find data and scripts through their folder, so a change to these counts for the folders too."""
+    is_data = path.parts[0] == "tests" and (path.suffix not in (".py", ".cpp") or "scripts" in path.parts)
     folders = path.parents[:-2] if is_data else ()
     return {name_of(path), *(folder.name for folder in folders), *(f"{folder}/conftest.py" for folder in folders)}
 

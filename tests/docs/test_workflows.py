@@ -117,6 +117,7 @@ PROJECT = {
         ("tests/high/training.py", "script"),
         ("tests/high/test_command.py", "command fixture"),
         ("tests/low/saved/run.json", "core"),
+        ("tests/low/scripts/train.py", "core"),
         ("docs/index.md", "page"),
         ("tests/conftest.py", "command core fixture page script"),
         ("constraints.txt", "command core fixture page script"),
