@@ -20,7 +20,7 @@ from msgspec import structs
 
 from stretto.core.logging import logger
 from stretto.errors import ScriptFailed, StrettoError, UsageError
-from stretto.hooks.files.undo_log import walk_files
+from stretto.hooks.files.undo_log import ARCHIVE, walk_files
 from stretto.hooks.leader_messages import Answer, Briefing
 from stretto.hooks.messages import Resume
 from stretto.joined.forecast.gradient_timer import GradientTimer
@@ -80,7 +80,8 @@ def _profile_again(starts: _Starts, config: RunConfig, discarded: RunningScript 
             return run.time_steps(first)
         if discarded is None or not any(map(os.path.lexists, discarded.files_of_set_up)):
             raise _ended_early(script.exit_code)
-    logger.warning("the script starts once more, without the files that its first start has created")
+    archive = Path(script.undo_log.config.root, ARCHIVE)
+    logger.warning(f"the script starts once more; the files that its first start has created move to {archive}")
     created = {path for top in discarded.files_of_set_up for path in walk_files(top)}
     set_aside(script.undo_log, created - discarded.replaced_files)
     remove_unused_folders(discarded.files_of_set_up)
