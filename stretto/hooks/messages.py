@@ -150,6 +150,7 @@ class Arrival(Message):
         trained: the names of the tensors that were not frozen since the last arrival.
         rates: the script's own, whatever :class:`Resume` has put in their place.
         optimizers_since: the first step by whose end its newest optimizer had been called.
+        optimizer_calls: how many it has made in this step.
         used_rate: the learning rate of the first parameter group that was trained since the last arrival, inside its
             latest step.
         ignores_factor: whether an optimizer is of a kind that gets no default factor on its learning rate.
@@ -192,6 +193,7 @@ class Arrival(Message):
     trained: list[str] = field(default_factory=list)
     rates: Rates = field(default_factory=dict)
     optimizers_since: int = 0
+    optimizer_calls: int = 0
     data: DataState = field(default_factory=DataState)
     frozen: str = ""
     has_loaded_state: bool = False
@@ -301,6 +303,7 @@ class Resume(Message):
         assignments: the machines' fractions of the shared steps, the earliest first.
         fast_forward_until: up to this step, fast-forward without training, since the run has made those steps.
         is_active: whether the script has the weights of that step, and so evaluates and saves after it.
+        calls_before_admission: how many optimizer calls of that step those weights include.
         last_full_sync: the latest step after which the active replicas have made a full sync.
         all_reduces: whether each step has an all-reduce.
         record: what the script is to read in the steps or epochs that it repeats.
@@ -317,6 +320,7 @@ class Resume(Message):
     assignments: tuple[Assignment, ...] = ()
     fast_forward_until: int = 0
     is_active: bool = True
+    calls_before_admission: int = 0
     last_full_sync: int = 0
     all_reduces: bool = False
     record: tuple[RecordPiece, ...] = ()

@@ -99,16 +99,19 @@ def update(controller, optimizer):
     return may_update
 
 
+@pytest.mark.parametrize("is_full", [False, True])
 @pytest.mark.parametrize("calls", ["ab" * 8, "abaa" * 5, "aba" * 6, "ababa" * 4, "aba" + "ab" * 6, "aaaa" + "ab" * 6])
-def test_a_script_that_is_admitted_while_it_lags_makes_exactly_the_updates_after_that_round(calls):
+def test_a_script_that_is_admitted_while_it_lags_makes_exactly_the_updates_after_that_round(calls, is_full):
     active = after()
-    active.syncs.request_sync()
     admissions = 0
     for made, call in enumerate(calls, 1):
         update(active, call)
-        if active.syncs.is_due and not active.syncs.is_after_extra_call:
+        may_sync = active.counter.calls.can_exchange(needs_full_sync=is_full)
+        can_lag = active.counter.global_step > 1  # A script's first report follows its first step.
+        if may_sync and can_lag and not active.syncs.is_after_extra_call:
             returning = after("begin_sync")
-            returning.end_sync(Resume(100, fast_forward_until=active.counter.global_step))
+            step, count = active.counter.global_step, active.counter.calls.count
+            returning.end_sync(Resume(100, fast_forward_until=step, calls_before_admission=count))
             assert [update(returning, one) for one in calls] == [False] * made + [True] * (len(calls) - made)
             admissions += 1
     assert admissions > 3

@@ -18,6 +18,7 @@ KINDS = {
     "in each fifth step": (MEETS_IN, range(1, 100, 5)),
     "between its optimizers": (30, range(1, 100, 3)),
     "after a pause, within an epoch": (30, (1, *range(3, 100))),
+    "after a pause, at a skipped batch": (MEETS_IN, (1, *range(3, 100))),
 }
 """The length of an epoch, and the steps in which the second optimizer follows the first one."""
 
@@ -56,6 +57,8 @@ def main(steps_per_epoch, steps_of_both):
     for epoch in range(3):
         for step, batch in enumerate(loader, 1 + epoch * steps_per_epoch):
             meet(step, is_between=False)
+            if "skipped batch" in KIND and step % steps_per_epoch == 0:
+                continue
             update(model, first if steps_of_both or not epoch else second, batch)
             if step in steps_of_both:
                 meet(step, is_between=True)

@@ -539,6 +539,7 @@ class Rank:
             record=self.past.pack(),
             rates=rates,
             optimizers_since=self._optimizers_since,
+            optimizer_calls=controller.counter.calls.count,
             data=self._data.describe(),
             has_loaded_state=self._has_loaded_state,
             lacks_past=self.own_state.lacks_past,

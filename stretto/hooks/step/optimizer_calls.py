@@ -47,6 +47,11 @@ class OptimizerCalls:
         self.is_extra = False
 
     @property
+    def count(self) -> int:
+        """The number of calls in this step so far."""
+        return len(self._present)
+
+    @property
     def may_be_complete(self) -> bool:
         """Whether the latest call may have been the last one of its step."""
         return self._present >= self._regular

@@ -56,13 +56,11 @@ class RunOrders:
 
     @property
     def _is_before_admission(self) -> bool:
-        """Whether this step has an optimizer call left whose update is already in the weights that this script got.
-
-        An ordinary sync waits for all optimizers of the previous step. A full sync waits only for the regular ones.
-        """
-        step = self._counter.global_step
-        is_admitted_here = self.latest.is_active and self.fast_forwards(step) and step != self.latest.last_full_sync
-        return is_admitted_here and not self._training.is_run_by_trainer and self._counter.calls.lacks_previous_calls
+        """Whether this step has an optimizer call left whose update is already in the weights that this script got."""
+        calls = self._counter.calls
+        is_admitted_here = self.latest.is_active and self.fast_forwards(self._counter.global_step)
+        has_calls_left = calls.lacks_previous_calls and calls.count < self.latest.calls_before_admission
+        return is_admitted_here and has_calls_left and not self._training.is_run_by_trainer
 
     def may_update(self, parameters: ParameterSet) -> bool:
         """Return whether the optimizer that is about to step may change these parameters, and its own state."""

@@ -51,7 +51,7 @@ class SyncSchedule:
     @property
     def is_after_extra_call(self) -> bool:
         """Whether a further optimizer has stepped after this step's usual sync point. Nobody can be admitted there."""
-        return self._counter.calls.is_extra and not (self.needs_full_sync or self._training.is_run_by_trainer)
+        return self._counter.calls.is_extra and not self._training.is_run_by_trainer
 
     @property
     def is_due_before_save(self) -> bool:

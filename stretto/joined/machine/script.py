@@ -280,6 +280,7 @@ class RunningScript:
             optimizers=frozenset(map(optimizer_of, trained)),
             rates={name: rates for arrival in reversed(arrivals) for name, rates in arrival.rates.items()},
             optimizers_since=first.optimizers_since,
+            optimizer_calls=first.optimizer_calls,
             data=first.data,
             frozen=frozen.pack(arrival.frozen for arrival in distinct) if is_first else b"",
             has_loaded_state=any(arrival.has_loaded_state for arrival in arrivals),

@@ -17,6 +17,7 @@ class Sharing(Struct, frozen=True, kw_only=True):
         machines: how many machines have got a number.
         first: the step after which the run has begun.
         last_full_sync: the step of the latest round after which a script could evaluate or save.
+        calls_before_admission: how many optimizer calls of its step came before the latest admission.
         settled: for each machine, the step up to which its fraction is in the shared weights, or counted as missed.
         missed: how many steps' worth of samples the weights lack.
         samples: their number in a step on average; 0 if that is not known.
@@ -33,6 +34,7 @@ class Sharing(Struct, frozen=True, kw_only=True):
     machines: int = 0
     first: int = 0
     last_full_sync: int = 0
+    calls_before_admission: int = 0
     settled: dict[int, int] = {}
     missed: float = 0.0
     samples: float = 0.0

@@ -74,6 +74,7 @@ class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
     idle: list[str] = []
     optimizers: frozenset[str] = frozenset()
     optimizers_since: int = 0
+    optimizer_calls: int = 0
     rates: Rates = {}
     data: DataState = DataState()
     frozen: bytes = b""

@@ -153,7 +153,9 @@ class SharedSteps:
         assigned = {one.machine for one in ready if _has_work(sharing, one.machine, global_step, active)}
         admitted = frozenset(assigned - active)
 
-        sharing = replace(sharing, returned=sharing.returned | admitted)
+        if admitted:
+            calls = max((one.report.optimizer_calls for one in participants if one.machine in active), default=0)
+            sharing = replace(sharing, returned=sharing.returned | admitted, calls_before_admission=calls)
         if plan.needs_full_sync:
             sharing = replace(sharing, last_full_sync=global_step)
         done = find_done(statuses)
@@ -255,6 +257,7 @@ class SharedSteps:
             steps=(order.steps or 0) + lag,
             assignments=sharing.assignments,
             fast_forward_until=settled if settled > order.global_step else 0,
+            calls_before_admission=sharing.calls_before_admission,
             last_full_sync=sharing.last_full_sync,
             has_predecessor=state.of(state.leader).admitted_at < state.of(machine).admitted_at,
             all_reduces=self.sync_mode(state).is_synchronous,
