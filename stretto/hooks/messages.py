@@ -158,7 +158,7 @@ class Arrival(Message):
         has_loaded_state: whether the first optimizer had a state before its first step.
         lacks_past: whether it has restarted with divided epochs, and its callbacks and schedulers are not the run's.
         is_unannounced: whether a plain loop waits where a script that catches up does not: it saves, evaluates or
-            exits, or has called an optimizer that steps only now and then.
+            exits, has called an optimizer that steps only now and then, or ends an epoch between two optimizers.
         takes_past_after: set once it has caught up in its shard. It then waits for a history of a later step than this.
         is_elastic_restart: whether torchrun has restarted the ranks.
         work, parts: the times of its shared steps, once enough of them are measured.

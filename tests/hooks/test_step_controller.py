@@ -108,7 +108,7 @@ def test_a_script_that_is_admitted_while_it_lags_makes_exactly_the_updates_after
         update(active, call)
         may_sync = active.counter.calls.can_exchange(needs_full_sync=is_full)
         can_lag = active.counter.global_step > 1  # A script's first report follows its first step.
-        if may_sync and can_lag and not active.syncs.is_after_extra_call:
+        if may_sync and can_lag and active.syncs.can_admit():
             returning = after("begin_sync")
             step, count = active.counter.global_step, active.counter.calls.count
             returning.end_sync(Resume(100, fast_forward_until=step, calls_before_admission=count))

@@ -19,8 +19,9 @@ KINDS = {
     "between its optimizers": (30, range(1, 100, 3)),
     "after a pause, within an epoch": (30, (1, *range(3, 100))),
     "after a pause, at a skipped batch": (MEETS_IN, (1, *range(3, 100))),
+    "in turns": (MEETS_IN, range(2, 100, 2)),
 }
-"""The length of an epoch, and the steps in which the second optimizer follows the first one."""
+"""The length of an epoch, and the steps in which the script calls its second optimizer."""
 
 
 def wait_for(name):
@@ -49,7 +50,7 @@ def update(model, optimizer, batch):
     optimizer.step()
 
 
-def main(steps_per_epoch, steps_of_both):
+def main(steps_per_epoch, steps_of_second):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
     loader = DataLoader(torch.randn(4 * steps_per_epoch, 4), 4)
@@ -59,8 +60,9 @@ def main(steps_per_epoch, steps_of_both):
             meet(step, is_between=False)
             if "skipped batch" in KIND and step % steps_per_epoch == 0:
                 continue
-            update(model, first if steps_of_both or not epoch else second, batch)
-            if step in steps_of_both:
+            if KIND != "in turns" or step not in steps_of_second:
+                update(model, first if steps_of_second or not epoch else second, batch)
+            if step in steps_of_second:
                 meet(step, is_between=True)
                 update(model, second, batch)
     torch.save({"weights": model.state_dict()}, f"{MACHINE}.pt")

@@ -543,7 +543,7 @@ class Rank:
             data=self._data.describe(),
             has_loaded_state=self._has_loaded_state,
             lacks_past=self.own_state.lacks_past,
-            is_unannounced=is_saving or self._controller.syncs.is_after_extra_call,
+            is_unannounced=is_saving or not controller.syncs.can_admit(before_save=not is_in_step),
             takes_past_after=self.history.known_step if self.own_state.awaits_past else None,
             is_elastic_restart=os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0",
         )

@@ -48,10 +48,14 @@ class SyncSchedule:
         others_sync_fully = self.needs_full_sync or self._has_skipped_full_sync
         return is_wanted and self._counter.calls.can_exchange(needs_full_sync=others_sync_fully)
 
-    @property
-    def is_after_extra_call(self) -> bool:
-        """Whether a further optimizer has stepped after this step's usual sync point. Nobody can be admitted there."""
-        return self._counter.calls.is_extra and not self._training.is_run_by_trainer
+    def can_admit(self, *, before_save: bool = False) -> bool:
+        """Return whether a script that catches up could go on from this sync point.
+
+        A plain loop cannot if a further optimizer has stepped after the step's usual sync point, or if its epoch has
+        ended between two optimizers that take turns.
+        """
+        is_between_optimizers = before_save and not self._counter.is_step_complete
+        return self._training.is_run_by_trainer or not (self._counter.calls.is_extra or is_between_optimizers)
 
     @property
     def is_due_before_save(self) -> bool:
