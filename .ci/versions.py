@@ -158,6 +158,7 @@ class Trial:
         self._python = self._prefix / "bin" / "python"
         self._environ = {name: value for name, value in environ.items() if not name.startswith(("PYTHON", "VIRTUAL"))}
         self._environ |= {"PATH": f"{self._prefix / 'bin'}:{environ['PATH']}", "XDG_STATE_HOME": str(folder)}
+        self._failures: list[str] = []
 
     def run(self, conda: str, wheel: Path) -> None:
         self._copy_tests()
@@ -172,6 +173,11 @@ class Trial:
         self._test("a pipeline", "-m", "proof", PROOF_OF_PIPELINES)
         if self._environment.extras:
             self._test_extras()
+        self._finish()
+
+    def _finish(self) -> None:
+        if self._failures:
+            raise Failed("; ".join(self._failures))
         shutil.rmtree(self._folder)
 
     def _test_extras(self) -> None:
@@ -204,18 +210,22 @@ class Trial:
         return subprocess.check_output([self._python, "-I", "-c", script, *names], text=True).split()
 
     def _test(self, title: str, *arguments: str, wrapper: Sequence[str] = (), complete: bool = False) -> None:
-        """Run tests, and print how many have passed, and why any were skipped.
+        """Run tests, and print how many have passed, and why any were skipped. The trial goes on if they fail.
 
         Args:
             complete: whether all packages are installed that these tests need, so that a missing one is a failure.
         """
         workers = str(len(os.sched_getaffinity(0)) + 1)
         pytest = self._python, "-m", "pytest", "-n", workers, "--dist", "loadgroup"
-        *lines, summary = self._step(title, *wrapper, *pytest, *arguments).splitlines()
+        try:
+            *lines, summary = self._step(title, *wrapper, *pytest, *arguments).splitlines()
+        except Failed:
+            self._failures.append(title)
+            return
         for line in (*(line for line in lines if line.startswith("SKIPPED")), summary):
             print("     ", line)
         if complete and any("could not import" in line for line in lines):
-            raise Failed(f"{title}, since a package cannot be imported")
+            self._failures.append(f"{title}, since a package cannot be imported")
 
 
 class FrameworkTrial(Trial):
@@ -234,7 +244,7 @@ class FrameworkTrial(Trial):
         self._step("PyTorch", self._uv, "pip", "install", "--python", self._python, "-c", "constraints.txt", "torch")
         self._install(self._requirements, wheel, *TEST_TOOLS)
         self._test("alone and joined", "-Wignore", *self._tests, complete=True)
-        shutil.rmtree(self._folder)
+        self._finish()
 
 
 class MixedRun:
