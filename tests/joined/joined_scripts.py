@@ -86,7 +86,7 @@ def tally(samples=96, epochs=2, batch=4, accumulate=1, ranks=None, stop=None):
 
 def constant_gradient(samples=128):
     weight, moves = nn.Parameter(torch.zeros(1)), []
-    optimizer = torch.optim.Adam([weight], 1.0)
+    optimizer = torch.optim.Adam([weight], 1.0, betas=(0.0, 0.999))  # Without momentum, each move equals the rate.
     for _ in DataLoader(range(samples), shuffle=True):
         weight.grad, before = torch.tensor([1.0]), weight.item()
         optimizer.step()
