@@ -126,13 +126,14 @@ def test_rounded_gradients_stay_close_to_the_script_alone(compare, seed):
         assert f"rounded to {bits} bits in" in both.said
 
 
-@pytest.mark.sampled(1, among="^4$")  # (one of its machines overflows in a local step)
-@pytest.mark.parametrize("seed", SEEDS[:40])
+@pytest.mark.sampled(2, among="^(4|unequal rates)$")  # (in both, one machine overflows in a local step)
+@pytest.mark.parametrize("seed", [*SEEDS[:40], pytest.param(140549819, id="unequal rates")])
 def test_after_local_steps_the_machines_all_reduce_one_model_again(compare, seed, monkeypatch):
     changing_link.fail_and_recover(monkeypatch.setattr, changing_link.CADENCES[seed % len(changing_link.CADENCES)])
     both = compare("--divide=steps", seed=seed, failure="", epochs=6, last_step=30)
     assert re.search("they make local steps.*on, they all-reduce.*were local steps", both.said, re.DOTALL)
-    assert WARNING not in both.said and CLAIM not in both.said and "missed no sample" in both.said
+    assert WARNING not in both.said or find_excuse(both.training, both.said)
+    assert CLAIM not in both.said and "missed no sample" in both.said
     assert both.ended.has_one_model(both.training.machines)
 
 

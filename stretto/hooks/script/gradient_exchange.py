@@ -201,7 +201,9 @@ class GradientExchange:
         self._lap_begun = self._clock.now()
         self._seed = answer.seed
         if answer.scaler is not None and answer.scaler != scaler:
-            self._overflows.adopt(answer.scaler)
+            has_moved_scheduler = self._overflows.adopt(answer.scaler)
+            if has_moved_scheduler:
+                self._controller.orders.use_own_rates()
         if not answer.recompute:
             self._reduced = (self._reduced or set()) | {id(p) for p in tiled.parameters if p.grad is not None}
         return answer

@@ -31,11 +31,15 @@ class Overflows:
         steps = tuple(int(scheduler.last_epoch) for scheduler in self._schedulers)
         return ScalerState(float(state["scale"]), int(state["_growth_tracker"]), steps)
 
-    def adopt(self, state: ScalerState) -> None:
+    def adopt(self, state: ScalerState) -> bool:
+        """Take another machine's state, and return whether that has moved a scheduler."""
         scaler = self._backward.scaler
         scaler.load_state_dict(scaler.state_dict() | {"scale": state.scale, "_growth_tracker": state.growth_tracker})
+        has_moved = False
         # The newest come first, since only some machines may have freed the scheduler of an earlier training.
         for scheduler, steps in zip(reversed(list(self._schedulers)), reversed(state.scheduler_steps), strict=False):
             if scheduler.last_epoch != steps:
                 scheduler.last_epoch = steps - 1
                 scheduler.step()
+                has_moved = True
+        return has_moved

@@ -6,6 +6,8 @@ and the scheduler advance, but it contributes nothing and its optimizer changes 
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from ..messages import Resume
 from ..shared.assignments import Assignment, StepAssignment, assignment_at
 from .counter import StepCounter
@@ -25,6 +27,10 @@ class RunOrders:
     def follow(self, orders: Resume) -> None:
         self.latest = orders
         self._assignments = orders.assignments or self._assignments
+
+    def use_own_rates(self) -> None:
+        """Call it when the script's schedule is that of the others again. The run's rates would not advance with it."""
+        self.latest = replace(self.latest, rates={})
 
     def assignment_for(self, step: int, count: int) -> StepAssignment:
         """Return this machine's work in a step of ``count`` micro-batches. A loader may ask for a later step."""
