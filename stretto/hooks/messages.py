@@ -150,7 +150,7 @@ class Arrival(Message):
         trained: the names of the tensors that were not frozen since the last arrival.
         rates: the script's own, whatever :class:`Resume` has put in their place.
         optimizers_since: the first step by whose end its newest optimizer had been called.
-        optimizer_calls: how many it has made in this step.
+        optimizer_calls: how often the script has called ``optimizer.step()`` in this step of its loop.
         used_rate: the learning rate of the first parameter group that was trained since the last arrival, inside its
             latest step.
         ignores_factor: whether an optimizer is of a kind that gets no default factor on its learning rate.

@@ -29,7 +29,7 @@ class RunOrders:
         self._assignments = orders.assignments or self._assignments
 
     def use_own_rates(self) -> None:
-        """Call it when the script's schedule is that of the others again. The run's rates would not advance with it."""
+        """Drop the fixed learning rates of the last round, once the script's scheduler agrees with the others'."""
         self.latest = replace(self.latest, rates={})
 
     def assignment_for(self, step: int, count: int) -> StepAssignment:

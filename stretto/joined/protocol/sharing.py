@@ -17,7 +17,7 @@ class Sharing(Struct, frozen=True, kw_only=True):
         machines: how many machines have got a number.
         first: the step after which the run has begun.
         last_full_sync: the step of the latest round after which a script could evaluate or save.
-        calls_before_admission: how many optimizer calls of its step came before the latest admission.
+        calls_before_admission: in the step of the latest admission, the number of optimizer calls before it.
         settled: for each machine, the step up to which its fraction is in the shared weights, or counted as missed.
         missed: how many steps' worth of samples the weights lack.
         samples: their number in a step on average; 0 if that is not known.
