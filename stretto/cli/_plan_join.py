@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import os
-import shlex
 import signal
 import sys
 from collections import defaultdict
@@ -17,10 +16,10 @@ from msgspec.structs import replace
 
 from stretto.cli import _networks, _options, _output
 from stretto.cli._runs_on_hosts import say
-from stretto.cli.join import _make_launch, join
+from stretto.cli.join import _check_command, _make_launch, join
+from stretto.core.command_secrets import line_to_paste
 from stretto.core.quantities import parse_link
 from stretto.errors import UsageError
-from stretto.joined.backup.secret_files import SecretFinder
 from stretto.joined.forecast import text
 from stretto.joined.forecast.advice import Recommendation, recommend
 from stretto.joined.forecast.dry_run import profile_command
@@ -52,6 +51,7 @@ def plan_join(command: tuple[str, ...], network: str | None, json: str | None, *
         raise UsageError(f"--strategy {given['strategy']}: a forecast knows only the default and allreduce")
     if launch.options.data == "own":
         raise UsageError("--data own: a forecast cannot know what each machine would get; plan with all data instead")
+    _check_command(command, runs_here=True)
     profile = _profile(replace(launch, threads=os.environ.get("OMP_NUM_THREADS")))
     rows = [estimate(profile, machines, link) for link in links for machines in _MACHINES]
     usual = links[len(links) // 2]
@@ -92,6 +92,4 @@ def _spell_command(advice: Recommendation, given: dict[str, Any], command: tuple
     for option in _SHARED_OPTIONS:
         if (value := given.get(option.name or "")) and option.opts[0] not in advice.options:
             words += [option.opts[0]] if value is True else [option.opts[0], str(value)]
-    shown = tuple(map(SecretFinder((), os.environ, command).hide, command))
-    start = [*words, *advice.options, "--"] if advice.machines else []
-    return shlex.join([*start, *shown]) + "  # fill in SECRET" * (shown != command)
+    return line_to_paste([*words, *advice.options, "--"] if advice.machines else [], command)

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from stretto.cli import _event_logs, _options, _runs_on_hosts
 from stretto.cli._runs_on_hosts import say
+from stretto.core.command_secrets import check_filled_in, hide_secrets
 from stretto.core.linux import usable_cores
 from stretto.errors import UsageError
 from stretto.hooks.data import check_choice
@@ -237,9 +238,7 @@ def join(invitation: str | None, **given: Any) -> None:
         given["invitation"] = os.environ.get(invitations.VARIABLE)
     way = _find_way(given)
     launch = _make_launch(click.get_current_context().meta["command"], given)
-    if way != "hosts" and "{" not in launch.command[0] and shutil.which(launch.command[0]) is None:
-        hint = "to run a script, put python before it" if launch.command[0].endswith(".py") else "check PATH"
-        raise UsageError(f"there is no program {launch.command[0]!r}; {hint}")
+    _check_command(launch.command, runs_here=way != "hosts")
     run = {"hosts": _run_on_hosts, "local": _imitate}.get(way, _run_invited)
     sys.exit(run(launch, given))
 
@@ -270,6 +269,13 @@ def _find_way(given: dict[str, Any]) -> str:
             way = "an invitation" if ways[0] == "invitation" else f"--{ways[0]}"
             raise UsageError(f"--{name.replace('_', '-')} does not work with {way}; leave it out")
     return ways[0]
+
+
+def _check_command(command: tuple[str, ...], *, runs_here: bool) -> None:
+    check_filled_in(command)
+    if runs_here and "{" not in command[0] and shutil.which(command[0]) is None:
+        hint = "to run a script, put python before it" if command[0].endswith(".py") else "check PATH"
+        raise UsageError(f"there is no program {hide_secrets(command)[0]!r}; {hint}")
 
 
 def _make_launch(command: tuple[str, ...], given: dict[str, Any]) -> Launch:

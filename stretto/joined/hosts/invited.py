@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import random
 import secrets
-import shlex
 import signal
 import socket
 import sys
@@ -21,6 +20,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from stretto.core.command_secrets import line_to_paste
 from stretto.errors import NetworkError, Refused, ScriptFailed, UsageError
 from stretto.joined.backup.reporting import describe_plan
 from stretto.joined.hosts import unfinished
@@ -115,8 +115,8 @@ def current_invitation(run: Run) -> Invitation:
 
 
 def invitation_line(run: Run) -> str:
-    """Return the command for a further machine. It contains the secret."""
-    return shlex.join(["stretto", "join", current_invitation(run).text, "--", *run.job.command])
+    """Return the command for a further machine. It contains the secret of the run, but none of the user's."""
+    return line_to_paste(["stretto", "join", current_invitation(run).text, "--"], run.job.command)
 
 
 def take_part(request: Request, display: Display) -> int:

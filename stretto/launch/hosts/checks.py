@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from stretto.core.command_secrets import hide_secrets
 from stretto.core.redaction import redact
 from stretto.launch.hosts import ssh
 from stretto.launch.hosts.copying import Copier
@@ -149,7 +150,7 @@ def _compare(checked: _Checked, job: Job, source: str, files: Mapping[str, str])
         raise HostError(host.name, f"there is no {job.script} in {host.folder}", "copy the project with --copy")
     if not facts.has_program:
         remedy = facts.shell_warning or "write the full path of the program, or install it there"
-        raise HostError(host.name, f"there is no program {job.command[0]}", remedy)
+        raise HostError(host.name, f"there is no program {hide_secrets(job.command)[0]}", remedy)
     if different := sorted(name for name in files if facts.files.get(name) != files[name]):
         reason = f"{', '.join(different)} there is not the same as {source}"
         raise HostError(host.name, reason, "copy the project with --copy")

@@ -17,6 +17,7 @@ from typing import Final, Literal, TypeAlias
 from msgspec import Struct
 from msgspec.structs import replace
 
+from stretto.core.command_secrets import hide_secrets
 from stretto.core.words import Words
 from stretto.launch.agent_process import RestartPolicy
 from stretto.launch.endings import Ending, OpenFailure
@@ -97,7 +98,8 @@ class Job(Struct, frozen=True, kw_only=True):
     @property
     def title(self) -> str:
         """What the run is called: the first Python script of a command or else its program, or the job's script."""
-        name = next((word for word in self.command if word.endswith(".py")), (*self.command, self.script)[0])
+        words = hide_secrets(self.command)
+        name = next((word for word in words if word.endswith(".py")), (*words, self.script)[0])
         return re.sub(
             r"[^\w.-]", "_", name.rpartition(".")[2] if self.is_module and not self.command else Path(name).stem
         )
