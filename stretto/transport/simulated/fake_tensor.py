@@ -184,6 +184,8 @@ class FakeTensor:
     def new_zeros(self, *shape: int, dtype: torch.dtype | None = None) -> FakeTensor:
         return self._new(*shape, dtype=dtype)
 
+    new_empty = new_zeros
+
     def isfinite(self) -> FakeTensor:
         return self
 
