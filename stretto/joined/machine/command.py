@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import psutil
 
+from stretto.core.command_secrets import hide_secrets
 from stretto.core.linux import ignores_signal
 from stretto.core.logging import logger
 from stretto.core.user_messages import PIPE_VARIABLE
@@ -147,7 +148,9 @@ class Command:
         try:
             self._process = subprocess.Popen(_keep_variables(_keep_hooks(words), environ), env=environ, **options)
         except OSError as e:
-            raise UsageError(f"cannot start {words[0]!r} ({e.strerror}); check the spelling, and PATH") from None
+            raise UsageError(
+                f"cannot start {hide_secrets(words)[0]!r} ({e.strerror}); check the spelling, and PATH"
+            ) from None
         self._search = EscapeSearch(self._process.pid, _STARTUP)
 
     @property
