@@ -6,6 +6,7 @@ connects to the machine process.
 
 from __future__ import annotations
 
+import atexit
 import os
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -55,6 +56,7 @@ def install() -> None:
     rank = Rank(settings, data, modules, schedules)
     data.on_epoch_end = rank.on_epoch_end
     os.register_at_fork(after_in_child=rank.after_fork)
+    atexit.register(data.shortcuts.on_exit)
     has_hooks = False
 
     def on_optimizer(optimizer: Optimizer) -> None:

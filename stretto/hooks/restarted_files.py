@@ -46,6 +46,7 @@ class CatchUpFiles:
         guard.before_change = self._follow
         guard.on_creation = self._note_creation
         guard.keep = self._keep
+        self._paths = None if self._log.config.sharing is None else share_paths(self._log.config.sharing)
 
     @property
     def lacks_weights(self) -> bool:
@@ -60,6 +61,9 @@ class CatchUpFiles:
     def on_step(self) -> None:
         """Call it in each optimizer step, where a script has finished its saves."""
         self._guard.first_start.on_step()
+        if self._paths is not None and self._data.controller.syncs.has_synced:
+            self._paths.is_training = True
+            self._paths.is_behind = lambda: self.is_behind
         self._follow()
         if self._data.controller.orders.is_fast_forwarding:
             self._guard.install()  # A script that has trained so far is behind after this step.
@@ -74,11 +78,14 @@ class CatchUpFiles:
         has_trained = not self._data.controller.division.is_in_lockstep  # Then its model may really be the best.
 
         def is_wanted(path: Path) -> bool:
-            is_rebuilt = self._log.config.sharing is None and self._find_past().rebuilds(path)
+            is_rebuilt = self._is_private(path) and self._find_past().rebuilds(path)
             return path not in open_files and path.parent.exists() and not is_rebuilt
 
         with self._guard.paused():
             self._log.undo(is_wanted, keeps_changes=has_trained)
+
+    def _is_private(self, path: Path) -> bool:
+        return self._paths is None or self._paths.is_private(path)
 
     def _follow(self) -> None:
         has_caught_up = not self.is_behind
@@ -117,8 +124,8 @@ class CatchUpFiles:
             path for path in self._unchanged if not (config.protects_setup and path.is_relative_to(config.root))
         ]
         self._unchanged = set()
-        names = self._name_doubtful(unfetched)
-        if names and self._find_past().is_whole and config.sharing is None:
+        names = self._name_doubtful(filter(self._is_private, unfetched))
+        if names and self._find_past().is_whole:
             logger.warning(
                 f"{names} on machine {self._data.controller.training.machine} may be outdated after its restart. Save "
                 "such files in a folder, and name that with --output"
@@ -153,13 +160,14 @@ class CatchUpFiles:
 
 def guard_compiled_writers(guard: FileGuard, skips_save: Callable[[Path], bool]) -> None:
     """Cover the usual writers of models, which raise no audit event."""
+    sharing = guard.log.config.sharing
 
     def save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         target = args[1] if len(args) > 1 else kwargs.get("f", kwargs.get("filename"))
         if isinstance(target, (str, os.PathLike)) and _has_content(target) and skips_save(Path(target).resolve()):
             return None  # The next step would undo it. On a shared disk, it may be the leader's newest file.
-        guard.before_write(target)
-        if (sharing := guard.log.config.sharing) is None or target is None:
+        if sharing is None or target is None:
+            guard.before_write(target)
             return original(*args, **kwargs)
 
         def write(name: object) -> Any:
@@ -167,7 +175,13 @@ def guard_compiled_writers(guard: FileGuard, skips_save: Callable[[Path], bool])
                 return original(args[0], name, *args[2:], **kwargs)
             return original(*args, **kwargs | {"f" if "f" in kwargs else "filename": name})
 
-        return share_paths(sharing).save(write, target)
+        return share_paths(sharing).save(write, target, lambda: guard.before_write(target))
+
+    def load(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        assert sharing is not None
+        find_own = share_paths(sharing).find_own
+        named = {key: find_own(kwargs[key]) for key in ("f", "filename") if key in kwargs}
+        return original(*map(find_own, args[:1]), *args[1:], **kwargs | named)
 
     def open_hdf5(original: Callable[..., None], file: Any, /, name: Any, *args: Any, **kwargs: Any) -> None:
         if (args[0] if args else kwargs.get("mode")) == "w":
@@ -178,6 +192,10 @@ def guard_compiled_writers(guard: FileGuard, skips_save: Callable[[Path], bool])
     torch.save = torch.serialization.save  # (pickle finds a function only if both names agree)
     replace(vars(torch.jit)["RecursiveScriptModule"], "save", save)
     when_imported("safetensors.torch", lambda module: replace(module, "save_file", save))
+    if sharing is not None:
+        replace(torch.serialization, "load", load)
+        torch.load = torch.serialization.load
+        when_imported("safetensors.torch", lambda module: replace(module, "load_file", load))
     when_imported("h5py", lambda module: replace(module.File, "__init__", open_hdf5))
 
 

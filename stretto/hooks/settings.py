@@ -64,6 +64,7 @@ class Settings(Message):
         kernels: the file of Stretto's compiled loops, if it has one.
         is_dry_run: whether ``stretto plan`` only times the first steps.
         undo_log: which files the command must not replace.
+        shortcut_file, disabled_shortcuts: see :class:`~.shared.shortcut_use.Shortcuts`.
     """
 
     machine: int
@@ -82,3 +83,5 @@ class Settings(Message):
     kernels: str = ""
     is_dry_run: bool = False
     undo_log: UndoConfig | None = None
+    shortcut_file: str = ""
+    disabled_shortcuts: tuple[str, ...] = ()

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 import shlex
+import shutil
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -13,6 +16,7 @@ from msgspec.structs import replace
 
 from stretto.core.decoding import decode_json
 from stretto.errors import ScriptFailed, UsageError
+from stretto.hooks.files.versions import list_stores
 from stretto.joined.backup import buckets
 from stretto.joined.launch import SHARED_PATHS_VARIABLE, Launch
 from stretto.launch.agent_process import Outcome
@@ -55,6 +59,7 @@ def run_imitated(
             runs_commands=True,
             set_aside=display.show_kind,
         ) as run,
+        ExitStack() as cleanup,
     ):
         request = CoordinatorOptions(
             num_agents=machines,
@@ -69,6 +74,7 @@ def run_imitated(
         common = agent_environment(environ, address, machines, 0, secret, "tcp", None, run.folder, options)
         common["OMP_NUM_THREADS"] = launch.threads or "1"
         (notes := run.folder / ".stretto-paths").mkdir()  # (no hook takes this name for a file of the script)
+        cleanup.callback(_remove_hidden_versions, notes)
         common[SHARED_PATHS_VARIABLE] = str(notes)
         for label in range(machines):
             run.start(label, _machine_command(launch), common | {"STRETTO_RANK": str(label), "STRETTO_LOCAL_RANK": "0"})
@@ -79,6 +85,11 @@ def run_imitated(
             if not codes:
                 raise
             return codes[0] or ScriptFailed.exit_code  # (the machine has said why)
+
+
+def _remove_hidden_versions(notes: Path) -> None:
+    for store in list_stores(notes):
+        shutil.rmtree(store, ignore_errors=True)
 
 
 def say(text: str) -> None:

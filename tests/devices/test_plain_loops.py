@@ -12,6 +12,9 @@ from support.devices import DEVICE
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
+from stretto.hooks.loss.trace import Trace
+from stretto.hooks.loss.watcher import Watcher
+
 
 def train(accumulation, machine):
     torch.manual_seed(0)
@@ -81,6 +84,20 @@ def test_a_restarted_loop_gets_its_evaluations_and_misses_no_slice(tmp_path):
     alone, first, restarted = run_alone_and_joined(tmp_path, "restart")
     assert restarted == first
     torch.testing.assert_close(restarted, alone, rtol=0, atol=5e-3)
+
+
+def test_a_ctc_loss_may_have_its_lengths_on_the_cpu_while_it_is_tested():
+    scores = torch.randn(12, 8, 6).to(DEVICE).log_softmax(-1)
+    arguments = (scores, torch.randint(1, 6, (8, 4)).to(DEVICE), torch.full([8], 12), torch.full([8], 4))
+    watcher = Watcher()
+    watcher.trace = Trace(None)
+    watcher.update()
+    try:
+        watched = nn.CTCLoss()(*arguments)
+    finally:
+        watcher.trace = None
+        watcher.update()
+    torch.testing.assert_close(watched.cpu(), nn.CTCLoss()(*arguments).cpu())
 
 
 if __name__ == "__main__":

@@ -1,11 +1,15 @@
 """Two copies of a script that save to the same paths leave what one leaves, however their lines interleave."""
 
+import os
 import subprocess
 import sys
 from contextlib import ExitStack
 from itertools import combinations
 
 import pytest
+
+from stretto.hooks.files.config import SharingConfig
+from stretto.joined.machine.local_files import CopyFiles
 
 pytestmark = pytest.mark.slow
 COPY = """
@@ -14,13 +18,15 @@ from pathlib import Path
 from stretto.hooks.files.config import SharingConfig
 from stretto.hooks.files.shared_paths import share_paths
 
-paths = share_paths(SharingConfig(folder=sys.argv[1], machine=int(sys.argv[2]), machines=2, pid=os.getpid()))
-save = lambda name, text="new": paths.save(lambda name: Path(name).write_text(text), name)
+config = SharingConfig(folder=sys.argv[1], copy=sys.argv[2], pid=os.getpid())
+paths = share_paths(config)
+me = config.copy
+save = lambda name, text="new": paths.save(lambda name: Path(name).write_text(text), name, lambda: None)
 for line in sys.stdin:
     try:
         exec(line)
         print(flush=True)
-    except OSError as error:
+    except (OSError, AssertionError) as error:
         print(type(error).__name__, flush=True)
 """
 SCRIPTS = {
@@ -39,13 +45,27 @@ SCRIPTS = {
 }
 
 
-@pytest.fixture(scope="module")
-def run(tmp_path_factory):
+@pytest.fixture
+def notes(tmp_path_factory):
+    return str(tmp_path_factory.mktemp(".stretto-notes"))
+
+
+@pytest.fixture
+def machines(notes):
+    files = [CopyFiles(SharingConfig(folder=notes, copy=copy, pid=os.getpid())) for copy in "01"]
+    files[0].set_leading(True)
+    return files
+
+
+@pytest.fixture
+def run(notes, machines, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
     def run_line(machine, line):
         print(line, file=copies[machine].stdin, flush=True)
         return copies[machine].stdout.readline().replace("\n", ".")
 
-    words = [sys.executable, "-c", COPY, tmp_path_factory.mktemp("notes")]
+    words = [sys.executable, "-c", COPY, notes]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with ExitStack() as stack:
         copies = [stack.enter_context(subprocess.Popen([*words, machine], **pipes)) for machine in "01"]
@@ -92,3 +112,55 @@ def test_an_error_that_no_other_copy_has_caused_stays_one(run, tmp_path):
     assert run(0, f"os.chdir({str(tmp_path)!r}); os.mkdir('out')") == "."
     assert run(0, "os.mkdir('out')") == "FileExistsError."
     assert run(0, "os.remove('model')") == run(0, "os.rename('model', 'out')") == "FileNotFoundError."
+
+
+ROW = "is_new = not os.path.exists('log'); open('log', 'a').write('head ' * is_new + me)"
+OWN_TEXTS = {
+    "model": (["save('old', me)", "save('old', me * 2)"], {"old": "00"}),
+    "plot": (["Path('old').write_bytes(me.encode())"], {"old": "0"}),
+    "renamed": (["save('tmp', me)", "os.replace('tmp', 'old')"], {"old": "0"}),
+    "folder": (["os.mkdir('tmp')", "save('tmp/a', me)", "os.rename('tmp', 'out')"], {"old": "old", "out/a": "0"}),
+    "rotated": (["save('old', me)", "os.replace('old', 'a')", "save('old', me * 2)"], {"old": "00", "a": "0"}),
+    "open log": (["log = open('old', 'w')", "log.write(me); log.close()"], {"old": "0"}),
+    "earlier log": (["open('old', 'a').write(me)", "open('old', 'ab').write(me.encode())"], {"old": "old00"}),
+    "table": ([ROW, ROW], {"old": "old", "log": "head 00"}),
+    "cache": (["open('old', 'w').write(me)", "assert open('old').read() == me"], {"old": "0"}),
+}
+
+
+@pytest.mark.parametrize("name", OWN_TEXTS)
+def test_copies_that_write_different_things_leave_the_files_of_the_leader(run, tmp_path, name):
+    lines, expected = OWN_TEXTS[name]
+    for files in run_in_each_order(run, tmp_path, lines):
+        assert files == expected
+
+
+def test_a_new_leader_shows_its_whole_logs_but_not_what_it_has_saved_while_it_caught_up(run, machines, tmp_path):
+    for machine in (0, 1):
+        assert run(machine, f"{ROW}; out = open('out', 'w'); out.write(me); out.flush(); save('best', me)") == "."
+    assert run(1, "paths.is_behind = lambda: True; save('best', 'wrong'); paths.is_behind = bool") == "."
+    machines[0].discard()
+    machines[1].set_leading(True)
+    assert run(1, f"{ROW}; out.write(me); out.close()") == "."
+    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {"log": "head 11", "out": "11", "best": "0"}
+
+
+def test_the_end_names_stale_folders_and_leaves_tensorboard_one_file(run, machines, tmp_path):
+    for machine in (0, 1):
+        line = "os.mkdir('run-' + me); save(f'run-{me}/model'); open('events.out.tfevents.' + me, 'wb'); save('tmp')"
+        assert run(machine, line) == "."
+    assert run(1, "save('download')") == run(0, "os.remove('tmp')") == "."
+    said = machines[0].deliver()
+    assert said == "the result is in 'run-0'. Other copies of the script have left stale files in 'run-1'"
+    assert {path.name for path in tmp_path.glob("[a-z]*")} == {"run-0", "run-1", "download", "events.out.tfevents.0"}
+    assert len(list(tmp_path.glob("*tfevents*"))) == 1
+
+
+def test_a_copy_gives_up_its_large_versions_once_the_run_has_moved_on(run, machines, monkeypatch):
+    monkeypatch.setattr("stretto.joined.machine.local_files._KEPT_BYTES", 5)
+    monkeypatch.setattr("stretto.joined.machine.local_files._PRUNING_SECONDS", 0)
+    for machine in (0, 1):
+        assert run(machine, "save('large', me * 9); save('small', me)") == "."
+    for number, expected in (2, "11"), (3, "11"), (4, "01"):
+        machines[1].prune(number)
+        assert run(1, f"assert open('large').read(1) + open('small').read() == {expected!r}") == "."

@@ -4,6 +4,7 @@ Like nanoGPT, they draw their batches from PyTorch's global generator.
 """
 
 import ast
+import copy
 import gc
 import os
 import random
@@ -12,6 +13,7 @@ import sys
 import weakref
 from collections import Counter
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import nn
@@ -359,13 +361,42 @@ def looks_after_update():
         criterion(logits, y).backward()
 
 
-def copies_unnoticed():
+def doubled(x):
+    return x * 2
+
+
+READS = [
+    lambda x: np.array(x.detach().cpu()),
+    lambda x: np.array([x.detach(), x.detach()]),
+    lambda x: np.from_dlpack(x.detach()),
+    torch.tensor,
+    lambda x: torch.tensor(x.argmax(2)),
+    lambda x: torch.tensor([x[0, 0, :1].detach()]),
+    lambda x: torch.as_tensor(x.detach(), dtype=torch.float64),
+    lambda x: torch.asarray(x.detach(), copy=True),
+    lambda x: torch.zeros(1).new_tensor(x),
+    lambda x: torch.FloatTensor(x.detach()),
+    lambda x: torch.jit.script(doubled)(x.detach()),
+    torch.autograd.Variable,
+    lambda x: torch.autograd.Variable(x.data),
+    lambda x: x.detach().as_subclass(torch.Tensor),
+    lambda x: torch.vmap(doubled)(x.detach()),
+    lambda x: copy.deepcopy(x.detach()),
+]
+
+
+def reads_in_many_ways():
+    """Each read is rare, and follows calls that all micro-batches make."""
     model = Model()
-    for _ in train(model):
+    for number, _ in enumerate(train(model, (MICRO_BATCHES,) * (8 + 3 * len(READS)))):
         x, y = draw()
         logits = model(x)
         criterion(logits, y).backward()
-        PRINTED.append(torch.tensor(logits.argmax(2)).tolist())
+        turn, place = divmod(number - 8 * MICRO_BATCHES, 3 * MICRO_BATCHES)
+        if turn < 0:
+            logits.detach().cpu(), logits.detach(), logits.data, logits.argmax(2), logits[0, 0, :1].detach()
+        elif not place:
+            PRINTED.append(float(READS[turn](logits).max()))
 
 
 def plateau_of_training_loss():

@@ -133,7 +133,6 @@ def test_only_the_first_look_after_an_update_comes_too_late_and_says_so(join):
         )
 
 
-@pytest.mark.proof
-def test_a_stand_in_that_is_read_unnoticed_raises_an_error(join):
-    ended = join("copies_unnoticed", *EXACT, file=FILE)
-    assert ended.code and "Write x.detach()" in ended.said
+def test_each_way_to_read_a_placeholder_gives_its_true_values(join):
+    _, forward, _ = compare(join, "reads_in_many_ways")
+    assert forward < 0.75

@@ -229,10 +229,7 @@ def test_a_resume_after_an_early_stop_does_not_train_on(train, saved_runs, monke
 
 
 @pytest.mark.proof
-def test_the_state_after_an_early_stop_is_complete_however_long_the_optimizer_takes_to_copy(
-    train, saved_runs, monkeypatch
-):
-    monkeypatch.setattr("stretto.joined.machine.script_state._BUSY", 0)
+def test_the_state_after_an_early_stop_is_complete_although_no_save_is_due(train, saved_runs, monkeypatch):
     monkeypatch.setattr("stretto.joined.machine.saving.Saver.is_due", False)
     assert train("trainer", ALL_REDUCE, "--restarts=0", fails_at_end=True, steps=80, patience=2).code == 1
     ended = train("trainer", ALL_REDUCE, steps=80, patience=2)

@@ -113,7 +113,7 @@ class ForwardPasses:
             self._state,
             place.seed,
             is_foreign=place.is_foreign,
-            is_deferred=place.is_foreign and not is_needed,
+            is_deferred=place.is_foreign and not is_needed and self._state.may_defer(),
             is_compared=place.is_compared,
         )
 

@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Final
 
+from ..shared.shortcut_use import Shortcuts
+from ..shared.shortcuts import DEFERRING, TRACKING
 from .examples import Examples
 from .randomness import DrawCounts
 
@@ -24,7 +26,10 @@ class ForwardState:
         updates: the calls of ``optimizer.step()``.
     """
 
-    def __init__(self, seeded: Callable[[int], AbstractContextManager[None]], say: Callable[[str], None]) -> None:
+    def __init__(
+        self, seeded: Callable[[int], AbstractContextManager[None]], shortcuts: Shortcuts, say: Callable[[str], None]
+    ) -> None:
+        self._shortcuts = shortcuts
         self._say = say
         self._delays = Counter[str]()
         self._has_explained = False
@@ -43,6 +48,12 @@ class ForwardState:
             yield
         finally:
             self.is_busy = before
+
+    def may_track(self) -> bool:
+        return self._shortcuts.begin(TRACKING)
+
+    def may_defer(self) -> bool:
+        return self.can_defer and self.may_track() and self._shortcuts.begin(DEFERRING)
 
     def forbid(self, reason: str) -> None:
         self.can_defer = False

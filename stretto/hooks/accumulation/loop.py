@@ -39,7 +39,7 @@ class AccumulatingLoop:
         self._data = data
         self._settings = settings
         self._controller = data.controller
-        self._state = ForwardState(partial(CommonState, data.streams), say)
+        self._state = ForwardState(partial(CommonState, data.streams), data.shortcuts, say)
         self._forwards = ForwardPasses(self._state, self._begin_micro_batch)
         self._reads = GradientReads(self._on_read)
         self._backward: Callable[..., None] = torch.autograd.backward

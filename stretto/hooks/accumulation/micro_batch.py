@@ -128,6 +128,8 @@ class MicroBatch:
         signature = call.find_signature()
         self._signatures[signature] += 1
         key = hash((signature, self._signatures[signature]))
+        if not self._state.may_track():
+            return self._make_untracked(call, key)
         example = self._state.examples.find(key, call.find_sizes(), is_module=call.module is not None)
         if example is None:
             self.compute()
@@ -215,11 +217,7 @@ class MicroBatch:
         """Return the result, and whether the call is known to have done nothing else."""
         is_watched = call.module is not None and not is_known and self._state.examples.has_seen(key)
         before = read_effects(call) if is_watched else None
-        may_draw = call.module is not None or self._state.draws.may_draw(key)  # (swapping generators takes time)
-        with self._randomness.active(on_cpu=may_draw), drawing_from(entry.generator_state):
-            result = call.make()
-            generator_state = torch.get_rng_state()
-        self._state.draws.advance(key, entry.generator_state, generator_state)
+        result = self._make_seeded(call, key, entry.generator_state)
         if any(isinstance(x, torch.Generator) for x in call.leaves):
             self._state.note_side_effect("a generator")
             return result, False
@@ -230,18 +228,28 @@ class MicroBatch:
             self._state.note_side_effect(changed)
         return result, changed is None
 
+    def _make_seeded(self, call: Call, key: int, start: Tensor | None) -> Any:
+        may_draw = call.module is not None or self._state.draws.may_draw(key)  # (swapping generators takes time)
+        with self._randomness.active(on_cpu=may_draw), drawing_from(start):
+            result = call.make()
+            end = torch.get_rng_state()
+        self._state.draws.advance(key, start, end)
+        return result
+
     def _check_for_bypass(self, call: Call) -> None:
         """Find arguments that derive from the model's forward pass, but not from its tracked outputs."""
         nodes = graphs.find_nodes(x.grad_fn for x in call.other_tensors)
         if nodes and not nodes.isdisjoint(graphs.find_nodes(self._model_outputs)):
             self._state.forbid(_UNTRACKED)
 
-    def _make_untracked(self, call: Call) -> Any:
-        self.hand_over()
+    def _make_untracked(self, call: Call, key: int | None = None) -> Any:
+        """With a ``key``, the call draws the random numbers that it has drawn in an earlier start, with tracking."""
+        if key is None:
+            self.hand_over()
         if self._is_compared and self._calls == 1:
             self._untracked = Lineage([], call.sum_up_inputs())
         with self._state.busy():
-            return call.make()
+            return call.make() if key is None else self._make_seeded(call, key, self._state.draws.find_start(key))
 
     def _note_results(self, key: int, entry: Entry, tensors: list[Tensor]) -> None:
         may_estimate = all(slot.may_estimate for slot in entry.inputs)
@@ -270,6 +278,9 @@ class MicroBatch:
             with self._state.busy(), self._randomness.active():
                 self._tape.fill()
 
+    def on_unseen_read(self) -> None:
+        self._require("the script copies the model's outputs")
+
     def _require(self, need: str) -> None:
         self._need = self._need or need
         self.compute()
@@ -293,7 +304,7 @@ class MicroBatch:
         is_tracked = type(loss) is Tracked and owner_of(loss) is self and not _has_untracked_gradient(loss)
         if not (is_tracked and is_skipped):
             self.compute()
-        if not is_tracked and self._calls <= _MOST_CALLS:
+        if not is_tracked and self._calls <= _MOST_CALLS and self._state.can_defer and self._state.may_track():
             self._state.forbid(self._need or _UNTRACKED)
         ancestors = (slot_of(loss).lineage if is_tracked else self._untracked).find_ancestors()
         self.inputs = sum_up(ancestors)

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from ..shared.errors import UsageError
-from ..shared.torch_internals import without_subclasses
+from ..shared.torch_internals import outside_dispatcher, without_subclasses
 from .nested import leaves
 from .shapes import Shape
 
@@ -24,6 +24,8 @@ class Owner(Protocol):
     def on_function(self, function: Callable[..., Any], args: Any, kwargs: Any) -> Any: ...
 
     def compute(self) -> None: ...
+
+    def on_unseen_read(self) -> None: ...
 
     def hand_over(self) -> None: ...
 
@@ -41,12 +43,22 @@ class Tracked(Tensor):
             return func(*args, **kwargs)
 
     @classmethod
-    def __torch_dispatch__(cls, *_: Any, **__: Any) -> Any:
-        """Only a stand-in comes here, and only if its call has bypassed the method above."""
-        raise UsageError(
-            "another machine has computed this output of the model, and the script takes it in a way that Stretto "
-            "notices too late, such as torch.tensor(x) or Variable(x). Write x.detach(), or add --divide epochs"
-        )
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
+        """Compute a stand-in whose call has bypassed the method above, as ``torch.tensor(x)`` and TorchScript do."""
+        tracked = find_tracked((args, kwargs))
+        with without_subclasses():
+            # Autograd has already connected the result to the stand-in, which has no graph.
+            needs_graph = torch.is_grad_enabled() and any(x.requires_grad for x in tracked)
+        if needs_graph and func is not torch.ops.aten.detach.default:
+            raise UsageError(
+                "another machine has computed this output of the model, and the script passes it to compiled code that "
+                "needs its gradient. Move that call into the model, or pass x.detach()"
+            )
+        with outside_dispatcher():
+            for x in tracked:
+                owner_of(x).on_unseen_read()
+        with released(tracked):
+            return func(*args, **(kwargs or {}))
 
 
 @dataclass(eq=False)

@@ -15,6 +15,7 @@ from ..data_messages import DataOrder, DataState, Shortfall
 from ..settings import Options, Settings
 from ..shared.recipes import Recipe
 from ..shared.seeds import derive_seed
+from ..shared.shortcut_use import Shortcuts
 from ..shared.torch_internals import has_process_group
 from ..step.controller import StepController
 from . import patches
@@ -70,7 +71,9 @@ class RankData:
         keeps_shuffle: bool = True,
         demands_orders: bool = False,
         fills_shares: bool = False,
+        shortcuts: Shortcuts | None = None,
     ) -> None:
+        self.shortcuts = shortcuts or Shortcuts()
         self._seed = seed
         self._say = say
         self._choice = choice if machines > 1 else "own"
@@ -85,7 +88,7 @@ class RankData:
         self._progress = DataProgress()
         self._evaluated = 0
         self._bookmark = Bookmark(self._progress, shard)
-        self.slices = Slices(self.controller, self._progress)
+        self.slices = Slices(self.controller, self._progress, self.shortcuts)
         self.loading = LazyLoading(self.controller, self._sources, self._seat.streams, say)
         self.on_epoch_end: Callable[[], None] = lambda: None
         """Called on all ranks when the script asks the training pass for a batch after its last one."""
@@ -112,6 +115,7 @@ class RankData:
             keeps_shuffle=settings.keeps_shuffle,
             demands_orders=options.gradient_bits is not None,
             fills_shares=settings.fills_shares,
+            shortcuts=Shortcuts(settings.shortcut_file, settings.disabled_shortcuts),
         )
 
     def install(self, *, parent_has_optimizer: bool = False) -> None:

@@ -13,6 +13,8 @@ from typing import Any, Final, NamedTuple
 from torch import Tensor
 
 from ..shared.recipes import Recipe
+from ..shared.shortcut_use import Shortcuts
+from ..shared.shortcuts import SLICING
 from ..step.controller import StepController
 from .empty_slices import SliceIndices, Substitute
 from .optional_numpy import HAS_NUMPY, np
@@ -37,7 +39,8 @@ class Verdict(NamedTuple):
 class Slices:
     """The slices that this rank's loaders have cut. The test of the loss writes ``verdict``."""
 
-    def __init__(self, controller: StepController, progress: DataProgress) -> None:
+    def __init__(self, controller: StepController, progress: DataProgress, shortcuts: Shortcuts) -> None:
+        self._shortcuts = shortcuts
         self._controller = controller
         self._progress = progress
         self._passes: dict[Source, Pass] = {}
@@ -87,6 +90,7 @@ class Slices:
         if slices == 1 < samples and not obstacle:
             obstacle = f"its batch norm needs {verdict.least_samples} samples in a slice"
         is_mean = verdict.keeps_loss and source.trains  # (what list(loader) has read is never cut)
+        is_mean |= SLICING in self._shortcuts.disabled  # Whole batches keep any loss.
         return replace(recipe, slices=slices, is_mean=is_mean, loss_obstacle=obstacle)
 
     def count_indices(self, current: Pass) -> int:
@@ -129,7 +133,9 @@ class Slices:
         recipe = self._controller.training.recipe
         may_cut = (recipe.is_known or self.verdict.may_cut) and not self._keeps_next_whole
         self._keeps_next_whole = False
-        if not (self._controller.division.cuts_batches and source.trains and may_cut):
+        if not (
+            self._controller.division.cuts_batches and source.trains and may_cut and self._shortcuts.begin(SLICING)
+        ):
             order.slices.append(None)
             order.sizes.append(len(batch))
             return batch

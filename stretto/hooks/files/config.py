@@ -16,13 +16,15 @@ SYSTEM_FOLDERS: Final = ("/dev/", "/proc/", "/sys/")
 class SharingConfig(Message):
     """Which copy of a command this is, and the ``folder`` in which all copies note what they do to their files.
 
-    ``pid`` is that of its machine process.
+    ``pid`` is that of its machine process. ``is_restart`` says whether the run has trained before this start, and
+    ``names_machine`` whether the command has ``{machine}``, so that each machine may have paths of its own.
     """
 
     folder: str
-    machine: int
-    machines: int
+    copy: str
     pid: int
+    is_restart: bool = False
+    names_machine: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

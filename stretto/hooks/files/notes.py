@@ -1,105 +1,159 @@
-"""What the copies of a command under ``--local`` tell each other about their files."""
+"""What the copies of a command under ``--local`` tell each other about their files, in a folder of the run.
+
+A *copy* is one start of the command. So a machine that has restarted has had several, whose names begin with
+its number.
+"""
 
 from __future__ import annotations
 
 import fcntl
 import hashlib
+import json
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
 
 from .config import SharingConfig
 
-WRITTEN: Final = "written"
-REMOVED: Final = "removed"
-CHANGED: Final = "changed"
-OWNED: Final = "owned"
-IN_USE: Final = "in_use"
-RENAMED: Final = "renamed"
-DISPLACED: Final = "displaced"
-COLLIDED: Final = "collided"
-OF_RUNNING_COPY: Final = (OWNED, IN_USE, RENAMED, DISPLACED)
-"""These make the other copies leave something to this one, so they must go when it fails."""
+
+def machine_of(copy: str) -> str:
+    return copy.partition("-")[0]
+
+
+@dataclass
+class Note:
+    """What the copies have done to one path. Each list and each key names copies.
+
+    Attributes:
+        shown: the copy whose version is at the path itself.
+        writers: those that have written it, and have not deleted it since.
+        hidden: where their other versions are.
+        replayed: those that have written their version while they caught up.
+        readers: those that have read another one's version.
+        removers: those that have deleted it, each with whether it had written it.
+        renames: how often each has renamed it.
+        base: its size before any copy appended to it.
+        is_begun_by_appending: whether appending has created it.
+        is_from_leader: whether a copy has written it while it led the training.
+    """
+
+    name: str
+    shown: str = ""
+    writers: list[str] = field(default_factory=list)
+    hidden: dict[str, str] = field(default_factory=dict)
+    replayed: list[str] = field(default_factory=list)
+    readers: list[str] = field(default_factory=list)
+    removers: dict[str, bool] = field(default_factory=dict)
+    renames: dict[str, int] = field(default_factory=dict)
+    base: int | None = None
+    is_begun_by_appending: bool = False
+    is_from_leader: bool = False
+
+    @property
+    def path(self) -> Path:
+        return Path(self.name)
+
+    @property
+    def key(self) -> str:
+        return hashlib.sha1(os.fsencode(self.name)).hexdigest()
 
 
 class Notes:
-    """What each copy has last done to a path. Each note is a file in a folder of the run."""
+    """One copy's access to the notes. Read and change them only while they are :meth:`locked`."""
 
     def __init__(self, config: SharingConfig) -> None:
         self._config = config
-
-    def _name(self, path: Path, action: str, machine: int) -> Path:
-        return Path(self._config.folder, f"{hashlib.sha1(bytes(path)).hexdigest()}-{action}-{machine}")
-
-    def add(self, path: Path, action: str) -> None:
-        own = self._config.machine
-        self._name(path, action, own).touch()
-        if action in (WRITTEN, REMOVED):
-            self._name(path, IN_USE, own).unlink(missing_ok=True)
-            self._name(path, DISPLACED, own).unlink(missing_ok=True)
-        if action == WRITTEN:
-            self._add_while_alive(path, IN_USE)
-        if action == REMOVED:
-            self._name(path, WRITTEN, own).unlink(missing_ok=True)
-
-    def _add_while_alive(self, path: Path, action: str) -> None:
-        """Such a note is a link that breaks if the machine process is killed."""
-        self._name(path, action, self._config.machine).symlink_to(f"/proc/{self._config.pid}")
-
-    def count_rename(self, source: Path) -> bool:
-        """Return whether another copy has made this rename already. The size of each note is its count."""
-        with self._name(source, RENAMED, self._config.machine).open("ab") as note:
-            note.write(b".")
-            own = note.tell()
-        others = (self._name(source, RENAMED, machine) for machine in self._others)
-        return any(note.exists() and note.stat().st_size >= own for note in others)
-
-    def keep_for_owner(self, path: Path) -> None:
-        """Keep the file that another copy has opened last, since that copy may be about to rename it."""
-        for machine in self._others:
-            if self._name(path, OWNED, machine).exists() and self._name(path, IN_USE, machine).exists():
-                self._forget(DISPLACED, machine)  # (one file for each copy is enough, and bounds the space)
-                with suppress(OSError):  # (another disk)
-                    os.link(path, self._name(path, DISPLACED, machine))
-
-    def find_own_file(self, path: Path) -> Path:
-        """Return where this copy's version of a file is."""
-        return self._name(path, DISPLACED, self._config.machine) if self.has_own(path, DISPLACED) else path
-
-    @property
-    def _others(self) -> set[int]:
-        return set(range(self._config.machines)) - {self._config.machine}
-
-    def has_own(self, path: Path, action: str) -> bool:
-        return self._name(path, action, self._config.machine).exists()
-
-    def has_other(self, path: Path, action: str) -> bool:
-        return any(self._name(path, action, machine).exists() for machine in self._others)
-
-    def take(self, path: Path) -> None:
-        """Become the only owner of a path."""
-        for machine in range(self._config.machines):
-            self._name(path, OWNED, machine).unlink(missing_ok=True)
-        self._add_while_alive(path, OWNED)
-
-    def forget(self, action: str = "*") -> bool:
-        """Remove the notes of this copy, and return whether there were any."""
-        return self._forget(action, self._config.machine)
-
-    def _forget(self, action: str, machine: int) -> bool:
-        notes = list(Path(self._config.folder).glob(f"*-{action}-{machine}"))
-        for note in notes:
-            note.unlink(missing_ok=True)
-        return bool(notes)
+        self.folder = Path(config.folder)
+        self.copy = config.copy
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        folder = os.open(self._config.folder, os.O_RDONLY)
+        folder = os.open(self.folder, os.O_RDONLY)
         try:
             fcntl.flock(folder, fcntl.LOCK_EX)
             yield
         finally:
             fcntl.flock(folder, fcntl.LOCK_UN)  # (another thread may have forked)
             os.close(folder)
+
+    # The paths
+
+    def _file_of(self, path: Path) -> Path:
+        return self.folder / f"{Note(str(path)).key}.json"
+
+    def has(self, path: Path) -> bool:
+        """This needs no lock."""
+        return os.path.lexists(self._file_of(path))
+
+    def read(self, path: Path) -> Note:
+        return Note(**json.loads(self._file_of(path).read_bytes())) if self.has(path) else Note(str(path))
+
+    def read_all(self) -> list[Note]:
+        return [Note(**json.loads(file.read_bytes())) for file in self.folder.glob("*.json")]
+
+    def save(self, note: Note) -> None:
+        self._write(self._file_of(note.path), json.dumps(vars(note)))
+
+    @contextmanager
+    def editing(self, path: Path) -> Iterator[Note]:
+        note = self.read(path)
+        try:
+            yield note
+        finally:
+            self.save(note)
+
+    def is_private(self, note: Note) -> bool:
+        """Return whether the path belongs to this copy's machine, as far as the command and the writers tell."""
+        return self._config.names_machine and all(machine_of(copy) == machine_of(self.copy) for copy in note.writers)
+
+    def note_change(self, path: Path) -> bool:
+        """Return whether no copy that still runs has noted one of this path before."""
+        mark = self._file_of(path).with_suffix(".changed")
+        if is_first := not mark.exists():
+            mark.unlink(missing_ok=True)
+            mark.symlink_to(f"copy-{self.copy}")
+        return is_first
+
+    def _write(self, file: Path, text: str) -> None:
+        """A copy may be killed at any moment."""
+        (unfinished := self.folder / "unfinished").write_text(text, encoding="ascii")
+        unfinished.replace(file)
+
+    # The copies
+
+    def enter(self) -> None:
+        """Note that this copy runs, by a link that breaks if its machine process is killed."""
+        (self.folder / f"copy-{self.copy}").symlink_to(f"/proc/{self._config.pid}")
+
+    def leave(self) -> None:
+        """Note that this copy has failed or is discarded, so that the others leave nothing to it."""
+        (self.folder / f"copy-{self.copy}").unlink(missing_ok=True)
+
+    def is_alive(self, copy: str) -> bool:
+        return os.access(self.folder / f"copy-{copy}", os.F_OK)
+
+    def find_others(self, copies: Iterable[str]) -> list[str]:
+        """Return those that have not failed, apart from this one."""
+        return [copy for copy in copies if copy != self.copy and self.is_alive(copy)]
+
+    @property
+    def leader(self) -> str:
+        with suppress(FileNotFoundError):
+            return (self.folder / "leader").read_text(encoding="ascii")
+        return ""
+
+    @property
+    def leads(self) -> bool:
+        return self.leader == self.copy
+
+    def take_lead(self) -> None:
+        self._write(self.folder / "leader", self.copy)
+
+    def note_collision(self) -> None:
+        (self.folder / f"collided-{self.copy}").touch()
+
+    @property
+    def has_collided(self) -> bool:
+        return os.path.lexists(self.folder / f"collided-{self.copy}")

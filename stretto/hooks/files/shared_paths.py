@@ -1,12 +1,10 @@
-"""Lets the copies of a script under ``--local`` save to the same paths.
+"""Lets the copies of a script under ``--local`` use the same paths, and leaves the leader's files there.
 
-Every copy saves, so the result is in its place whichever copy fails. Four rules keep them out of each other's way:
-
-1. A file is written anew rather than over that of another copy. A model appears only when it is complete.
+1. Each copy writes and reads its own version of a file, and the path shows the leader's (``versions``).
 2. A path that several copies have written stays until the last of them has renamed or deleted it.
 3. Creating, renaming or deleting a path succeeds if another copy has done that already, and spares what that copy has
    saved there since.
-4. Only one copy appends text to a file: the one that has begun it, or another one once that has failed.
+4. A copy that has no whole version of a log, as after a restart, appends to it only while it leads.
 """
 
 from __future__ import annotations
@@ -16,64 +14,70 @@ import io
 import os
 import pathlib
 import shutil
+import stat
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from functools import cache, wraps
+from contextlib import contextmanager
+from functools import cache, partial, wraps
 from pathlib import Path
 from typing import Any, Final
 
 from .config import CACHES, SYSTEM_FOLDERS, SharingConfig
-from .notes import CHANGED, COLLIDED, IN_USE, OWNED, REMOVED, WRITTEN, Notes
+from .notes import Note, Notes
+from .undo_log import walk_files
+from .versions import Versions, keep_mode, link, temporary_beside
 
 _FILE_ERRORS: Final = ("FileExistsError", "BlockingIOError", "EOFError", "UnpicklingError", "JSONDecodeError")
 _FILE_MESSAGES: Final = ("already exists", "zip archive")
 
 
 class SharedPaths:
-    """The file operations of one process."""
+    """The file operations of one process.
+
+    Attributes:
+        is_behind: tells whether the script repeats what the run has done, so that its files may be wrong.
+        is_training: whether the script has made a step.
+    """
 
     def __init__(self, config: SharingConfig) -> None:
         self._notes = Notes(config)
-        self._folder = config.folder
+        self._versions = Versions(self._notes)
+        self._config = config
+        self._copy = config.copy
         self._busy_threads: set[int] = set()
+        self.is_behind: Callable[[], bool] = lambda: config.is_restart
+        self.is_training = False
 
     def install(self) -> None:
         for name in ("remove", "unlink", "rmdir"):
-            self._replace(os, name, self._remove)
-        self._replace(shutil, "rmtree", self._remove_tree)
-        self._replace(os, "mkdir", self._make_folder)
+            _replace(os, name, partial(self._change, self._remove))
+        _replace(shutil, "rmtree", partial(self._change, self._remove_tree))
+        _replace(os, "mkdir", partial(self._change, self._make_folder))
         for name in ("rename", "replace"):
-            self._replace(os, name, self._rename)
-        self._replace_open()
+            _replace(os, name, partial(self._change, self._rename))
+        for owner, name in ((os.path, "exists"), (os.path, "isfile"), (Path, "exists"), (Path, "is_file")):
+            _replace(owner, name, self._exists)
+        _replace(io, "open", self._open)
+        builtins.open = io.open
         sys.addaudithook(self._on_event)
 
-    def _replace(self, module: Any, name: str, replacement: Callable[..., None]) -> None:
-        original = getattr(module, name)
+    def _change(self, change: Callable[..., None], original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        is_relative = any(key.endswith("dir_fd") and value is not None for key, value in kwargs.items())
+        if not args or is_relative or (path := self._find_result(args[0])) is None:
+            return original(*args, **kwargs)
+        with self._turn():
+            return change(lambda: original(*args, **kwargs), path, *args[1:], *kwargs.values())
 
-        @wraps(original)
-        def shared(*args: Any, **kwargs: Any) -> Any:
-            is_relative = any(key.endswith("dir_fd") and value is not None for key, value in kwargs.items())
-            if not args or is_relative or (path := self._find_result(args[0])) is None:
-                return original(*args, **kwargs)
-            with self._turn():
-                return replacement(lambda: original(*args, **kwargs), path, *args[1:], *kwargs.values())
-
-        shared.__module__ = module.__name__  # (for pickle)
-        setattr(module, name, shared)
-        if original in os.supports_dir_fd:
-            os.supports_dir_fd.add(shared)
-        if hasattr(accessor := getattr(pathlib, "_normal_accessor", None), name):  # Python 3.10
-            setattr(accessor, name, shared)
-
-    def _find_result(self, name: object) -> Path | None:
+    def _find_result(self, name: object, *, follows_link: bool = False) -> Path | None:
         """Return the absolute path, unless it is that of a cache, a lock or a device, or this class itself asks."""
         if threading.get_ident() in self._busy_threads or not isinstance(name, (str, bytes, os.PathLike)):
             return None
-        path = _resolve(name)
+        if os.fsdecode(name).startswith(SYSTEM_FOLDERS):  # (/dev/stdout may lead to a file)
+            return None
+        path = Path(os.path.realpath(os.fsdecode(name))) if follows_link else _resolve(name)
         is_special = str(path).startswith(SYSTEM_FOLDERS) or any(part.startswith(CACHES) for part in path.parts)
-        return None if is_special or path.suffix == ".lock" or not os.path.isdir(self._folder) else path
+        return None if is_special or path.suffix == ".lock" or not os.path.isdir(self._config.folder) else path
 
     @contextmanager
     def _turn(self) -> Iterator[None]:
@@ -88,139 +92,273 @@ class SharedPaths:
             self._busy_threads.discard(threading.get_ident())
 
     def is_written_by_other(self, path: Path) -> bool:
-        return self._notes.has_other(path, WRITTEN)
+        with self._turn():
+            return any(copy != self._copy for copy in self._notes.read(path).writers)
+
+    def is_private(self, path: Path) -> bool:
+        """Return whether a path is this machine's own, such as ``out-{machine}/log``."""
+        with self._turn():
+            return self._notes.is_private(self._notes.read(path))
+
+    def _is_removed_by_other(self, path: Path) -> bool:
+        with self._turn():
+            return any(copy != self._copy for copy in self._notes.read(path).removers)
 
     @contextmanager
     def changing(self, path: Path) -> Iterator[bool]:
         """Yield whether this is the first such call of any copy for a path. The others wait meanwhile."""
         with self._turn():
-            yield not (self._notes.has_own(path, CHANGED) or self._notes.has_other(path, CHANGED))
-            self._notes.add(path, CHANGED)
+            yield self._notes.note_change(path)
 
     def _may_be_collision(self, error: BaseException) -> bool:
         """Return whether an error is about a path of another copy, or about an unfinished, locked or existing file."""
         if isinstance(error, OSError) and (path := self._find_result(error.filename)) is not None:
-            removed = (self._notes.has_other(one, REMOVED) for one in (path, *path.parents))
-            return self.is_written_by_other(path) or any(removed)
+            return self.is_written_by_other(path) or any(map(self._is_removed_by_other, (path, *path.parents)))
         return type(error).__name__ in _FILE_ERRORS or any(words in str(error) for words in _FILE_MESSAGES)
 
-    # Appending
+    # Reading
 
-    def _replace_open(self) -> None:
-        original = builtins.open
+    def find_own(self, name: Any) -> Any:
+        """Return the name under which this copy reads a file."""
+        path = self._find_result(name, follows_link=True)
+        if path is None or not self._notes.has(path):
+            return name
+        with self._turn():
+            return self._find_readable(path) or name
 
-        @wraps(original)
-        def shared(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-            path = self._find_result(file) if "a" in mode and "b" not in mode else None
-            if path is None or (path.exists() and not path.is_file()):
-                return original(file, mode, *args, **kwargs)
-            with self._turn():
-                if not path.exists():
-                    self._notes.take(path)
-                opened: Any = original(file, mode, *args, **kwargs)
-            opened.buffer.raw.write = self._make_writer(path, opened.fileno())
-            return opened
+    def _find_readable(self, path: Path) -> str | None:
+        """Return this copy's hidden version, unless the run's file is better than what a replay has written."""
+        note = self._notes.read(path)
+        if self._copy not in (*note.writers, *note.readers):
+            note.readers.append(self._copy)
+            self._notes.save(note)
+        hidden = self._versions.find_hidden(note)
+        return None if hidden is None or self._is_outdated(note) else str(hidden)
 
-        shared.__module__ = "builtins"  # (for pickle)
-        vars(builtins)["open"] = vars(io)["open"] = shared
-        if (accessor := getattr(pathlib, "_normal_accessor", None)) is not None:  # Python 3.10
-            accessor.open = shared
+    def _is_outdated(self, note: Note) -> bool:
+        return self._copy in note.replayed and not self.is_behind()
 
-    def _make_writer(self, path: Path, descriptor: int) -> Callable[[bytes], int]:
-        """Each write asks anew, since a log may stay open while its owner fails."""
-        is_owner = self._claim(path)
-        write, is_finalizing = os.write, sys.is_finalizing  # (Python may flush a file after it has cleared the modules)
-
-        def write_if_owner(data: bytes) -> int:
-            nonlocal is_owner
-            if not is_finalizing():
-                is_owner = self._claim(path)
-            return write(descriptor, data) if is_owner else len(data)
-
-        return write_if_owner
-
-    def _claim(self, path: Path) -> bool:
-        """Return whether this copy owns a path. It takes one that has no owner."""
-        with suppress(FileNotFoundError), self._turn():  # (the run may have ended)
-            if self._notes.has_other(path, OWNED):
-                return False
-            if not self._notes.has_own(path, OWNED):
-                self._notes.take(path)
-        return True
+    def _exists(self, original: Callable[..., bool], /, *args: Any, **kwargs: Any) -> bool:
+        """Hide a log that only other copies have begun, since a script writes its header only into a new one."""
+        if not (exists := original(*args, **kwargs)) or not args or self._config.is_restart:
+            return exists
+        path = self._find_result(args[0], follows_link=True)
+        if path is None or not self._notes.has(path):
+            return True
+        with self._turn():
+            note = self._notes.read(path)
+            is_foreign = self._copy not in note.writers and bool(self._notes.find_others(note.writers))
+            return not (is_foreign and note.is_begun_by_appending)
 
     # Writing
 
-    def save(self, write: Callable[[Any], Any], name: object) -> Any:
-        """Return ``write(name)``, for a writer that has finished its file when it returns."""
-        path = self._find_result(name)
-        if path is None or not _is_replaceable(path := path.resolve()):
-            return write(name)
+    def _open(self, original: Callable[..., Any], /, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+        path = None if kwargs.get("opener") else self._find_result(file, follows_link=True)
+        writes = "w" in mode or "a" in mode
+        if path is None or "x" in mode or not (_is_replaceable(path) if writes else self._notes.has(path)):
+            return original(file, mode, *args, **kwargs)
         with self._turn():
-            self._notes.add(path, WRITTEN)
-        with _replacing(path) as unfinished:
-            return write(str(unfinished))
+            if writes:
+                with self._notes.editing(path) as note:
+                    place = self._begin_anew(note) if "w" in mode else self._find_log(note)
+            else:
+                place = Path(self._find_readable(path) or path)
+            opened = original(file if place in (path, None) else place, mode, *args, **kwargs)
+        buffer = getattr(opened, "buffer", opened)
+        raw = getattr(buffer, "raw", buffer)
+        raw.name = os.fspath(file)
+        if place is None:
+            raw.write = self._make_writer(path, opened.fileno())
+        return opened
+
+    def _choose_place(self, note: Note, *, must_show: bool = False) -> Path:
+        note.replayed = [copy for copy in note.replayed if copy != self._copy] + [self._copy] * self.is_behind()
+        note.is_from_leader |= self.is_training and self._notes.leads
+        return self._versions.choose_place(note, must_show=must_show)
+
+    def _begin_anew(self, note: Note, *, must_show: bool = False) -> Path:
+        """Return the place of a version that is about to be truncated."""
+        is_shared = any(copy != self._copy for copy in (*note.writers, *note.removers))
+        place = self._choose_place(note, must_show=must_show)
+        if place == note.path:
+            note.base = None
+            note.is_begun_by_appending = False
+            if is_shared and place.exists():
+                _copy_start(place, place, 0)
+        return place
+
+    def _find_log(self, note: Note) -> Path | None:
+        """Return the version to which this copy appends; None if it has none."""
+        path = note.path
+        if not path.exists():
+            note.base = 0
+            note.is_begun_by_appending = True
+            return self._choose_place(note)
+        if note.base is None:
+            note.base = path.stat().st_size
+        if note.shown == self._copy:
+            return path
+        if (hidden := self._versions.find_hidden(note)) is not None and not self._is_outdated(note):
+            return hidden
+        if self._copy in note.removers:
+            size = 0
+        elif self._copy in note.writers or self._config.is_restart:
+            if not self._notes.leads:
+                return None
+            size = path.stat().st_size
+        else:
+            size = note.base
+        is_in_use = bool(self._notes.find_others([note.shown]))
+        place = self._choose_place(note)
+        if is_in_use or place != path or size < path.stat().st_size:
+            _copy_start(path, place, size)
+        return place
+
+    def _make_writer(self, path: Path, descriptor: int) -> Callable[[bytes], int]:
+        """Each write asks anew, since a log may stay open while the leader fails."""
+        leads = False
+        write, is_finalizing = os.write, sys.is_finalizing  # (Python may flush a file after it has cleared the modules)
+
+        def write_if_leading(data: bytes) -> int:
+            nonlocal leads
+            if not (leads or is_finalizing()) and self._notes.leads:
+                with path.open("ab") as present:
+                    os.dup2(present.fileno(), descriptor, inheritable=False)
+                leads = True
+            return write(descriptor, data) if leads else len(data)
+
+        return write_if_leading
+
+    def save(self, write: Callable[[Any], Any], name: object, before_showing: Callable[[], None]) -> Any:
+        """Return ``write(name)``, for a writer that has finished its file when it returns. The file appears whole."""
+        path = self._find_result(name, follows_link=True)
+        if path is None or not _is_replaceable(path):
+            before_showing()
+            return write(name)
+        with temporary_beside(path) as unfinished:
+            result = write(str(unfinished))
+            with self._turn(), self._notes.editing(path) as note:
+                keep_mode(path, unfinished)
+                if (place := self._choose_place(note)) == path:
+                    before_showing()
+                shutil.move(unfinished, place)
+        return result
 
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """``os.open()`` cannot be sent elsewhere. The leader's version is hidden then, and comes back at the end."""
         if event == "sys.excepthook" and self._may_be_collision(arguments[2]):
-            self._notes.add(Path(), COLLIDED)
-        if event != "open" or not arguments[2] & os.O_TRUNC or (path := self._find_result(arguments[0])) is None:
-            return
-        with self._turn():
-            self._notes.add(path, WRITTEN)
-            is_shared = self._notes.has_other(path, WRITTEN) or self._notes.has_other(path, REMOVED)
-            if is_shared and path.is_file() and not path.is_symlink() and _is_replaceable(path):
-                self._notes.keep_for_owner(path)
-                with _replacing(path) as empty:
-                    empty.touch()
-            self._notes.take(path)
+            self._notes.note_collision()
+        if event == "open" and arguments[2] & os.O_TRUNC:
+            path = self._find_result(arguments[0], follows_link=True)
+            if path is not None and _is_replaceable(path):
+                with self._turn(), self._notes.editing(path) as note:
+                    self._begin_anew(note, must_show=True)
 
     def _make_folder(self, perform: Callable[[], None], path: Path, *_: object) -> None:
+        note = self._notes.read(path)
         try:
             perform()
         except FileExistsError:
-            if self._notes.has_own(path, WRITTEN) or not self._notes.has_other(path, WRITTEN):
+            if self._copy in note.writers or not note.writers:
                 raise
-        self._notes.add(path, WRITTEN)
+        note.writers = list(dict.fromkeys([*note.writers, self._copy]))
+        note.removers.pop(self._copy, None)
+        note.is_from_leader |= self.is_training and self._notes.leads
+        self._notes.save(note)
 
     # Deleting and renaming
 
     def _remove(self, perform: Callable[[], None], path: Path, *_: object) -> None:
-        is_gone = not os.path.lexists(path) and self._notes.has_other(path, REMOVED)
-        if not (is_gone or self._notes.has_other(path, IN_USE)):
+        note = self._notes.read(path)
+        is_gone = not os.path.lexists(path) and self._is_removed_by_other(path)
+        if not (self._versions.withdraw(note) or is_gone):
             perform()
-        self._notes.add(path, REMOVED)
+        self._notes.save(note)
 
     def _remove_tree(self, perform: Callable[[], None], top: Path, *_: object) -> None:
         """If another copy uses a part of the folder, only the rest goes."""
         paths = [*top.rglob("*"), top] if _is_folder(top) else []
-        used = {path for path in paths if self._notes.has_other(path, IN_USE) or path.name.startswith(".stretto-")}
+        used = {path for path in paths if path.name.startswith(".stretto-")}
+        for path in filter(self._notes.has, paths):
+            with self._notes.editing(path) as note:
+                if self._versions.withdraw(note):
+                    used.add(path)
         if not used:
             self._remove(perform, top)
-        kept = used.union(*(path.parents for path in used))
-        for path in sorted(paths, reverse=True):
-            if used and path not in kept:
-                (os.rmdir if _is_folder(path) else os.unlink)(path)
-            if path == top or self._notes.has_own(path, WRITTEN):
-                self._notes.add(path, REMOVED)
+            return
+        for path in sorted(set(paths).difference(used, *(path.parents for path in used)), reverse=True):
+            (os.rmdir if _is_folder(path) else os.unlink)(path)
 
     def _rename(self, perform: Callable[[], None], source: Path, name: Any, *_: object) -> None:
         target = _resolve(name)
-        notes = self._notes
-        is_repeat = notes.count_rename(source)
-        if is_repeat and notes.has_other(source, IN_USE) and os.path.lexists(target):
-            pass  # The source is what that copy has saved after its rename.
-        elif not os.path.lexists(source):
-            if not (notes.has_other(source, REMOVED) and os.path.lexists(target)):
-                perform()
-        elif notes.has_other(source, WRITTEN):
-            _link(notes.find_own_file(source), target)
-        elif notes.has_other(source, REMOVED) and os.path.lexists(target) and source != target:
-            _link(source, target)
-            (shutil.rmtree if _is_folder(source) else os.unlink)(source)
+        if source == target or not target.parent.is_dir() or (_is_folder(target) and source.is_file()):
+            perform()
+            return
+        with self._notes.editing(source) as note:
+            count = note.renames[self._copy] = note.renames.get(self._copy, 0) + 1
+        is_repeat = any(note.renames[copy] >= count for copy in self._notes.find_others(note.renames))
+        # Such a source is what another copy has saved after its rename.
+        is_newer = is_repeat and self._copy not in note.writers and self._notes.find_others(note.writers)
+        is_gone = not os.path.lexists(source) and self._is_removed_by_other(source)
+        if (is_newer or is_gone) and os.path.lexists(target):
+            self._adopt(target, note)
+        elif os.path.lexists(source) and (self.is_written_by_other(source) or self.is_written_by_other(target)):
+            self._move(source, target)
         else:
             perform()
-        notes.add(source, REMOVED)
-        notes.add(target, WRITTEN)
+            self._note_move(source, target)
+
+    def _adopt(self, target: Path, source: Note) -> None:
+        """Take the result of another copy's rename for this one's."""
+        with self._notes.editing(target) as note:
+            for copy in self._notes.find_others(source.renames) if self._notes.leads else ():
+                self._versions.show(note, copy)
+                note.shown = self._copy
+            self._versions.drop_hidden(note)
+            note.writers = list(dict.fromkeys([*note.writers, self._copy]))
+        self._remove(lambda: None, source.path)
+
+    def _note_move(self, source: Path, target: Path) -> None:
+        if _is_folder(target):
+            self._remove(lambda: None, source)
+            self._make_folder(lambda: None, target)
+        for path in walk_files(target):
+            self._remove(lambda: None, source / path.relative_to(target))
+            with self._notes.editing(path) as note:
+                note.shown = ""
+                self._choose_place(note)
+
+    def _move(self, source: Path, target: Path) -> None:
+        """Make this copy's version of a file or a folder its version of ``target``."""
+        if _is_folder(source):
+            self._make_folder(partial(target.mkdir, exist_ok=True), target)
+            for child in list(source.iterdir()):
+                if not child.name.startswith(".stretto-"):
+                    self._move(child, target / child.name)
+            self._remove(lambda: None if any(source.iterdir()) else source.rmdir(), source)
+            return
+        own = self._versions.find_hidden(self._notes.read(source)) or source
+        with self._notes.editing(target) as note:
+            if (place := self._choose_place(note)) == target:
+                sys.audit("os.rename", source, target, -1, -1)  # (for the other hooks that follow the script's files)
+            link(own, place)
+        self._remove(source.unlink, source)
+
+
+def _replace(owner: Any, name: str, replacement: Callable[..., Any]) -> None:
+    original = getattr(owner, name)
+
+    @wraps(original)
+    def shared(*args: Any, **kwargs: Any) -> Any:
+        return replacement(original, *args, **kwargs)
+
+    if not isinstance(owner, type):
+        shared.__module__ = owner.__name__  # (for pickle)
+    setattr(owner, name, shared)
+    if original in os.supports_dir_fd:
+        os.supports_dir_fd.add(shared)
+    if hasattr(accessor := getattr(pathlib, "_normal_accessor", None), name):  # Python 3.10
+        setattr(accessor, name, shared)
 
 
 def _resolve(name: Any) -> Path:
@@ -233,37 +371,23 @@ def _is_folder(path: Path) -> bool:
 
 
 def _is_replaceable(path: Path) -> bool:
-    is_writable_file = path.is_file() and os.access(path, os.W_OK)
-    return os.access(path.parent, os.W_OK) and (is_writable_file or not path.exists())
-
-
-@contextmanager
-def _replacing(path: Path) -> Iterator[Path]:
-    """Yield a name beside ``path``, whose file then takes its place."""
-    temporary = path.with_name(f".stretto-{os.getpid()}-{threading.get_ident()}.part")
     try:
-        yield temporary
-        if path.is_file() and not temporary.is_symlink():
-            with suppress(FileNotFoundError):
-                shutil.copymode(path, temporary)
-        os.replace(temporary, path)
-    finally:
-        temporary.unlink(missing_ok=True)
+        is_writable = stat.S_ISREG(path.stat().st_mode) and os.access(path, os.W_OK)
+    except OSError as error:
+        is_writable = isinstance(error, FileNotFoundError)
+    return is_writable and os.access(path.parent, os.W_OK)
 
 
-def _link(source: Path, target: Path) -> None:
-    """Give ``target`` the content of a file or a folder, which stays."""
-    if _is_folder(source):
-        target.mkdir(exist_ok=True)
-        for child in source.iterdir():
-            if not child.name.startswith(".stretto-"):
-                _link(child, target / child.name)
-        return
-    with _replacing(target) as temporary:
-        try:
-            os.link(source, temporary, follow_symlinks=False)
-        except OSError:  # (the disk has no hard links)
-            shutil.copy2(source, temporary, follow_symlinks=False)
+def _copy_start(source: Path, target: Path, size: int) -> None:
+    """Replace ``target`` with a new file that has the first bytes of ``source``."""
+    with temporary_beside(target) as new:
+        if size:
+            shutil.copyfile(source, new)
+            os.truncate(new, min(size, new.stat().st_size))
+        else:
+            new.touch()
+        keep_mode(source, new)
+        os.replace(new, target)
 
 
 @cache

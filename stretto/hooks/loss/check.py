@@ -14,6 +14,7 @@ from ..data import RankData
 from ..data.lazy_batches import LazyBatch
 from ..data.passes import Pass
 from ..data.slices import Verdict
+from ..shared.shortcuts import LOSS_TEST
 from ..shared.torch_internals import has_compiled_functions, without_modes
 from .batches import Batch, Batches, label_batch
 from .findings import Findings
@@ -39,6 +40,7 @@ class LossCheck:
 
     def __init__(self, data: RankData, say: Callable[[str], None], *, is_forced: bool) -> None:
         self._slices = data.slices
+        self._shortcuts = data.shortcuts
         self._collators = data.collators
         self._controller = data.controller
         self._is_forced = is_forced
@@ -92,6 +94,7 @@ class LossCheck:
     def paused(self) -> Iterator[None]:
         """Inside, the script computes nothing. A test that is due goes on afterward."""
         self._is_paused = True
+        self._shortcuts.end(LOSS_TEST)
         self._watcher.trace = None
         self._watcher.update()
         try:
@@ -119,13 +122,21 @@ class LossCheck:
         if batch.sliced and self._findings.may_use_batch_size and not self._skips.has_trained:
             self._steps_left = max(1, self._steps_left)  # The first slice shows whether that is a constant.
         if self._steps_left and batch.samples > 1 and self._may_get_slices:
-            self._watcher.trace = self._watcher.trace or Trace(self._findings.new_data)
+            self._begin_test()
         if get_ident() == self._thread:
             self._end_batch()
             self._watcher.update()
         if (trace := self._watcher.trace) is not None:
             with without_modes():
                 trace.add_batch(label_batch(content, batch), batch.samples, indices)
+
+    def _begin_test(self) -> None:
+        if self._shortcuts.begin(LOSS_TEST):
+            self._watcher.trace = self._watcher.trace or Trace(self._findings.new_data)
+        else:
+            self._findings.obstacle = "it has failed while its loss was tested"
+            self._findings.is_complete = True
+            self._publish()
 
     def _count_apart(self, current: Pass) -> None:
         """Give the first machine one more whole batch, so that the scripts' own counts of samples differ from now on.
@@ -259,6 +270,7 @@ class LossCheck:
         self._findings.is_complete = True
         self._steps_left = 0
         self._watcher.trace = None
+        self._shortcuts.end(LOSS_TEST)
         self._passes = 0
         self._publish()
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
+from torch import Tensor
 
+from ..frameworks.patching import replaced
 from ..shared.torch_internals import TorchDispatchMode, has_compiled_functions, innermost_dispatch_mode, without_modes
 from ..shared.unrecorded import unrecorded
 from .trace import Trace
@@ -54,6 +56,7 @@ class Watcher(TorchDispatchMode):
             except (AttributeError, RuntimeError):  # Before PyTorch 2.6, or inside a compiled function.
                 trace.failure = "torch.compile"
                 return
+        entered.enter_context(replaced(torch, ctc_loss=_move_ctc_lengths))
         entered.enter_context(self)
         self._entered = entered
 
@@ -64,3 +67,8 @@ class Watcher(TorchDispatchMode):
             with without_modes():
                 self.trace.follow(func, args, kwargs or {}, result)
         return result
+
+
+def _move_ctc_lengths(original: Callable[..., Tensor], /, log_probs: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+    """Under a dispatch mode, PyTorch computes with the lengths as tensors, so they must be on the device."""
+    return original(log_probs, *(x.to(log_probs.device) if isinstance(x, Tensor) else x for x in args), **kwargs)

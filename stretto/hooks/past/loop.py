@@ -20,6 +20,7 @@ from ..loss.weighing import has_several_ranks
 from ..script.modules import Modules
 from ..script.past import Past
 from ..script.rank import Rank
+from ..shared.shortcuts import SKIPPING
 from ..shared.torch_internals import has_compiled_functions
 from .averages import AverageWatch
 from .batches import SkippedBatches
@@ -147,6 +148,8 @@ class LoopPast(Past):
                 self._verdict.fail(NO_RECORD)
 
     def _on_batch(self, current: Pass, _: object) -> None:
+        is_whole = self._mode.replays and current.divided and self._data.slices.latest is None
+        self._mode.whole_batch = self._data.slices.count_indices(current) if is_whole else None
         if not current.divided or self._mode.thread is None:
             return
         if not self._is_in_lockstep:
@@ -266,7 +269,8 @@ class LoopPast(Past):
         if not is_wanted:
             self._mode.skips = False
             self._while_skipping.close()
-        elif not self._mode.skips and self._has_one_rank and self._may_skip():
+        elif not self._mode.skips and self._has_one_rank and self._may_skip() and self._data.shortcuts.begin(SKIPPING):
+            self._while_skipping.callback(self._data.shortcuts.end, SKIPPING)
             self._while_skipping.enter_context(self._loss_check.paused())
             try:
                 if has_compiled_functions():

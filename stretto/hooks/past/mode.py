@@ -18,6 +18,7 @@ class Mode:
         replays: whether reads return their recorded values. Otherwise they are recorded.
         skips: whether a replay returns stand-ins instead of computing.
         skipped_steps: how many further steps it is going to skip; None if it skips only an evaluation.
+        whole_batch: the samples of the script's latest batch, if that is an uncut one of a replayed training.
     """
 
     is_in_optimizer: Callable[[], bool]
@@ -25,6 +26,7 @@ class Mode:
     replays: bool = False
     skips: bool = False
     skipped_steps: int | None = None
+    whole_batch: int | None = None
 
     @property
     def is_in_loop(self) -> bool:

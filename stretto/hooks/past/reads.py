@@ -79,13 +79,20 @@ class Reads:
                 self._verdict.fail(TOO_LARGE)
             return x
         with without_subclasses():
-            recorded = to_tensor(value, x)
+            recorded = self._fill_batch(to_tensor(value, x), x)
             if recorded.shape != x.shape or recorded.dtype != x.dtype:
                 return recorded
             if is_stand_in(x):
                 settle(x, recorded)
         is_equal = type(x) is Tensor and x.ndim and x.is_cpu and x.equal(recorded)
         return x if is_equal else recorded
+
+    def _fill_batch(self, recorded: Tensor, x: Tensor) -> Tensor:
+        """Repeat the rows of a recorded slice for a script that has since failed on slices, and gets whole batches."""
+        has_rows = x.ndim and recorded.ndim and len(x) == self._mode.whole_batch
+        if has_rows and len(recorded) in self._replay.batch_sizes and 0 < len(recorded) < len(x):
+            return recorded[torch.arange(len(x), device="cpu") % len(recorded)]
+        return recorded
 
     @unrecorded
     def _operate(self, name: str, original: Callable[..., Any], x: Tensor, other: Any, /) -> Any:

@@ -18,6 +18,7 @@ class Replay:
 
     Attributes:
         has_diverged: whether the script has left the record in the present interval.
+        batch_sizes: those that its slices have had so far.
     """
 
     def __init__(self, verdict: Verdict) -> None:
@@ -27,6 +28,7 @@ class Replay:
         self._unpacked_until = -1
         self._values: dict[str, deque[Any]] = {}
         self.has_diverged = False
+        self.batch_sizes: set[int] = set()
 
     def add(self, piece: RecordPiece, rank: int) -> None:
         self._pieces.append((piece.last, piece.ranks[rank] if rank < len(piece.ranks) else ""))
@@ -43,6 +45,7 @@ class Replay:
         interval = self.find(position)
         self._values = {kind: deque(values) for kind, values in (interval or {}).items()}
         self.has_diverged = False
+        self.batch_sizes.update(self._values.get(BATCH_SIZES, ()))
         return interval is not None
 
     def take(self, kind: str) -> Any:

@@ -122,6 +122,13 @@ def make_without_data(kind: type[Tensor], shape: tuple[int, ...], **options: Any
     return Tensor._make_wrapper_subclass(kind, shape, **options)
 
 
+@contextmanager
+def outside_dispatcher() -> Iterator[None]:
+    """Inside a ``__torch_dispatch__``, let operators use autograd and autocast again."""
+    with torch.overrides.enable_reentrant_dispatch(), torch._C._EnableTorchFunction():
+        yield
+
+
 def has_hooks(module: nn.Module) -> bool:
     """Return whether a hook sees the outputs of this module, or their gradients."""
     return bool(module._forward_hooks or module._backward_hooks or module._backward_pre_hooks)

@@ -41,7 +41,7 @@ from stretto.joined.protocol.resuming import is_at_end
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Status
 from stretto.joined.result.places import folder_of
-from stretto.joined.saved.header import NOTHING
+from stretto.joined.saved.header import NOTHING, Header
 from stretto.joined.saved.run import SavedRun, read_run, write_run
 from stretto.launch.hosts.launcher import new_name
 from stretto.launch.hosts.run import Job
@@ -79,6 +79,7 @@ class ThisDisk(Disk):
         self._on_disk = on_disk
         self._state_of_weights = RunState()
         """That of the last round which has copied the scripts' weights."""
+        self._script_of_weights: tuple[Extras, TrainingHistory | None] = Extras({}, {}), None
         self._copy_seconds = deque[float](maxlen=_RECENT_COPIES)
         self._copied_at = time.monotonic()
         self._leads = False
@@ -133,6 +134,7 @@ class ThisDisk(Disk):
                 self._copied_at = time.monotonic()
                 self._copy_seconds.append(self._copied_at - begun)
             self._state_of_weights = state
+            self._script_of_weights = self.extras, self.history
         return state
 
     def _estimate_copy(self) -> float:
@@ -187,6 +189,8 @@ class ThisDisk(Disk):
         others = {s.machine: s.label for s in statuses if s.machine is not None and s.label != self._group.label}
         order = sorted(others, key=lambda machine: seniority(machine, state, self._model.config))
         if self._host.script is not None:
+            if self._host.script.files is not None:
+                self._host.script.files.prune(state.round)
             self._kept.follow(self._host.script, [others[machine] for machine in order])
             for leader in (s for s in statuses if s.machine == state.leader and s.machine in others):
                 self._result.update(self._host.script, leader, self._model.config)
@@ -198,11 +202,8 @@ class ThisDisk(Disk):
         self._kept_at = time.monotonic()
         if self._model.skipped_rounds:
             self._kept.skip_optimizer()
-        elif self._saver is not None and script.is_waiting and sync_mode_of(self._model.config, state).is_synchronous:
-            # A training may end after any full sync. That state is always saved, so it needs the optimizer's part.
-            may_end = state.sharing.last_full_sync == state.global_step
-            is_needed = may_end or self._saver.is_due or self.is_stopping
-            self._kept.keep_optimizer(script, state.global_step, is_needed=is_needed)
+        elif script.is_waiting and sync_mode_of(self._model.config, state).is_synchronous:
+            self._kept.keep_optimizer(script, state.global_step)
 
     @property
     def history(self) -> TrainingHistory | None:
@@ -256,9 +257,20 @@ class ThisDisk(Disk):
         for one in filter(None, (self._found, own)):  # (its own comes last, since this disk has those files)
             if one.header.state.round == header.state.round:
                 self._kept.keep_past(one.header.history, header.state.round)
+        return self._describe(header)
+
+    def _describe(self, header: Header) -> Saved:
         history = header.history if header.is_complete else None
         step = history.global_step if history and history.own and history.own.exceeds_checkpoint else None
         return Saved(header.config, header.state, self._machine, header.is_complete, step)
+
+    def find_last_copy(self) -> Saved | None:
+        own = self._snapshot(self._state_of_weights) if self._state_of_weights.round else None
+        if own is not None:
+            extras, history = self._script_of_weights
+            own = SavedRun(replace(own.header, buffers=extras.buffers, history=history), own.tensors)
+        self._found = fetch_saved(self._group, own, self._on_disk)
+        return None if self._found is None else self._describe(self._found.header)
 
     def _restore_if_better(self, own: SavedRun | None) -> SavedRun | None:
         """If a backup is worth more than all saved states, one machine restores it, and the others forget theirs."""
@@ -303,7 +315,10 @@ class ThisDisk(Disk):
         saved = self._found
         self._found = None
         if saved is not None and loads:
-            self._model.load(saved)
+            if self._model.slots:
+                self._model.forget_skipped_rounds()
+            else:
+                self._model.load(saved)
             self.adopt(Extras(saved.header.names, saved.header.buffers))
             self.record = Record(saved.header.reads)
             self._kept.history = saved.header.history
@@ -344,6 +359,8 @@ class ThisDisk(Disk):
             state = self._state_of_weights
         if self._folder is not None:
             self._keep_final(self._folder, state)
+        if self._launch.gpus is not None:
+            self._deliver_shared_paths(holders[0])
         weights = count_weights(self._model.slots)
         is_saved = self._result.deliver(holders, machine, weights, lambda: self._offer_final(state))
         are_offered = self._launch.output or (self._kept_as and self._model.skipped_rounds)
@@ -352,6 +369,12 @@ class ThisDisk(Disk):
         if self._launch.bucket:
             self._say(Detail(f"any backup of this run stays in {redact(self._launch.bucket)} until you delete it"))
         return is_saved and self._launch.gpus is None and not self._launch.is_invited
+
+    def _deliver_shared_paths(self, final: Status) -> None:
+        gather(self._group, 0, int)  # (afterward, no command runs)
+        files = self._host.script.files if self._host.script and final.label == self._group.label else None
+        if files is not None and (line := files.deliver()):
+            report(line)
 
     def _keep_final(self, folder: RunFolder, state: RunState) -> None:
         if (saved := self._snapshot(state)) is None:

@@ -45,7 +45,7 @@ def open_undo_log(
         is_needed_at_once=is_restart or is_dry_run,
         lists_new_files=may_start_again or is_dry_run,
         started=time.time(),
-        sharing=_find_sharing(launch, machine),
+        sharing=_find_sharing(launch, machine, is_restart=is_restart),
     )
     log = UndoLog(config)
     try:
@@ -62,11 +62,17 @@ def open_undo_log(
     return log
 
 
-def _find_sharing(launch: Launch, machine: int) -> SharingConfig | None:
+def _find_sharing(launch: Launch, machine: int, *, is_restart: bool) -> SharingConfig | None:
     folder = os.environ.get(SHARED_PATHS_VARIABLE)
-    if not folder or names_machine(launch.command):
+    if not folder:
         return None
-    return SharingConfig(folder=folder, machine=machine, machines=launch.machines, pid=os.getpid())
+    return SharingConfig(
+        folder=folder,
+        copy=f"{machine}-{time.monotonic_ns()}",
+        pid=os.getpid(),
+        is_restart=is_restart,
+        names_machine=names_machine(launch.command),
+    )
 
 
 def close_undo_log(log: UndoLog, *, had_nothing_to_train: bool = False) -> None:
@@ -90,7 +96,6 @@ def set_aside(log: UndoLog, paths: Iterable[Path], since: float = 0.0) -> None:
     """
     sharing = log.config.sharing
     try:
-        forget_notes(log)
         with nullcontext() if sharing is None else Notes(sharing).locked():
             log_of_first_start(log.config).discard_changes()
             for path in paths:
@@ -105,11 +110,6 @@ def remove_unused_folders(paths: Iterable[Path]) -> None:
     for path in paths:
         if not any(walk_files(path)):
             remove_empty_folders(path)
-
-
-def forget_notes(log: UndoLog, action: str = "*") -> bool:
-    """Remove what this copy of ``--local`` has told the others, and return whether there was anything."""
-    return log.config.sharing is not None and Notes(log.config.sharing).forget(action)
 
 
 def return_archive(log: UndoLog) -> None:

@@ -81,7 +81,9 @@ class ThisHost:
         self._events.write("training", {"overview": overview})
 
     def show_output(self, is_shown: bool) -> None:
-        """Tell the supervisor whether a terminal for all machines shows the output of this one."""
+        """Tell the supervisor whether a terminal for all machines shows the output of this one, and so its files."""
+        if self.script is not None:
+            self.script.set_leading(is_shown)
         self._set_role(replace(self._role, is_shown=is_shown))
 
     def on_script(self, state: State) -> None:
@@ -107,7 +109,7 @@ class ThisHost:
             self.mark = working_folder.put_mark()
         if config.stages and briefing.has_begun:
             self._keep_run(machine, config)
-        script = RunningScript(self._launch, config, machine, self._memory, briefing)
+        script = RunningScript(self._launch, config, machine, self._memory, briefing, leads=self._role.is_shown)
         script.buffers = self.buffers
         self.script = script
         return script

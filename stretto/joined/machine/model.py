@@ -177,6 +177,10 @@ class Model:
         self.skipped_rounds += 1
         self.drift = 0.0
 
+    def forget_skipped_rounds(self) -> None:
+        """The run goes back to the round of the shared weights."""
+        self.skipped_rounds = 0
+
     # A machine that joins a run in progress
 
     def join(self) -> None:

@@ -19,7 +19,6 @@ from stretto.core.logging import logger
 from stretto.errors import UsageError
 from stretto.hooks.encoding import decode
 from stretto.hooks.files.new_files import NewFiles
-from stretto.hooks.files.notes import COLLIDED, OF_RUNNING_COPY
 from stretto.hooks.gradient_messages import Gradients, Proceed, ReadGradients, WriteGradients
 from stretto.hooks.leader_messages import Answer, Briefing, Interrupt, Question, RecordPiece, TrainingHistory
 from stretto.hooks.messages import (
@@ -39,14 +38,17 @@ from stretto.hooks.shared.tiles import Precision
 from stretto.joined.launch import Launch
 from stretto.joined.machine import working_folder
 from stretto.joined.machine.command import Command, find_free_port
-from stretto.joined.machine.earlier_files import close_undo_log, forget_notes, open_undo_log
+from stretto.joined.machine.earlier_files import close_undo_log, open_undo_log
 from stretto.joined.machine.life_cycle import LifeCycle
+from stretto.joined.machine.local_files import CopyFiles
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.ranks import Ranks
+from stretto.joined.machine.shortcuts import ShortcutFailures
 from stretto.joined.machine.state_holders import StateHolders, find_replicas
 from stretto.joined.protocol import frozen
 from stretto.joined.protocol.layout import Slot, find_slots, optimizer_of
 from stretto.joined.protocol.ports import Block
+from stretto.joined.protocol.retries import list_shortcuts
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.script_settings import settings_for
 from stretto.joined.protocol.status import Effort, Overhead, Report, State
@@ -72,6 +74,7 @@ class RunningScript:
         record: what any other loop has read before that.
         buffers: the latest copies, which each start of the command gets back.
         undo_log: has the originals of the files that this start of the command has replaced.
+        files: None unless it shares its paths with other copies of ``--local``.
         files_of_set_up, files_of_training: what the first start of a default run has created, once it has ended.
         replaced_files: the earlier files that it has replaced or deleted, once it has ended.
         released_at: when its ranks last went on after a sync point or an all-reduce, by ``time.monotonic``.
@@ -86,7 +89,9 @@ class RunningScript:
         briefing: Briefing,
         *,
         is_dry_run: bool = False,
+        leads: bool = False,
     ) -> None:
+        self._leads = leads
         self._is_dry_run = is_dry_run
         self.briefing = briefing
         self.machine = machine
@@ -96,6 +101,9 @@ class RunningScript:
         self.folder = os.getcwd()
         self._state_holders = StateHolders({}, [])
         self._life = LifeCycle(machine, launch.restarts, time.monotonic)
+        self._shortcuts = ShortcutFailures()
+        self._has_micro_batches = False
+        self._is_terminated = False
         self.released_at = time.monotonic()
         self.replaced_files: set[Path] = set()
         self.files_of_set_up: list[Path] = []
@@ -112,6 +120,9 @@ class RunningScript:
         self._memory.pop_unfinished()
         self._memory.reset_past()
         settings = settings_for(self.config, self.machine, self.briefing, self._ranks.address, port)
+        self._shortcuts.on_start()
+        disabled = (*settings.disabled_shortcuts, *self._shortcuts.disabled)
+        settings = replace(settings, shortcut_file=self._shortcuts.path, disabled_shortcuts=disabled)
         if self._is_dry_run:
             settings = replace(settings, is_dry_run=True, fractions=(1.0,))
         self._memory.reset_steps()
@@ -122,6 +133,9 @@ class RunningScript:
             is_dry_run=self._is_dry_run,
             may_start_again=self.config.options.divide == "auto" and not self.config.division,
         )
+        sharing = self.undo_log.config.sharing
+        self.files = None if sharing is None else CopyFiles(sharing)
+        self.set_leading(self._leads)
         self._command = Command(
             self._launch, replace(settings, kernels=native.loaded_path(), undo_log=self.undo_log.config)
         )
@@ -134,6 +148,12 @@ class RunningScript:
         self._adopted: TrainingHistory | None = None
         self._effort = Effort()
         self.report: Report | None = None
+
+    def set_leading(self, leads: bool) -> None:
+        """Say whether the paths that all copies of ``--local`` write show the files of this one."""
+        self._leads = leads
+        if self.files is not None:
+            self.files.set_leading(leads)
 
     @property
     def state(self) -> State:
@@ -173,6 +193,11 @@ class RunningScript:
     @property
     def has_false_past(self) -> bool:
         return self._memory.has_false_past
+
+    @property
+    def suspects(self) -> frozenset[str]:
+        """The shortcuts that may have made it fail, unless it is not to start again."""
+        return self._shortcuts.suspects if self._launch.restarts != 0 and not self._is_terminated else frozenset()
 
     def set_fetching(self, is_fetching: bool) -> None:
         """Meanwhile, the script waits before it loads a file that it has missed."""
@@ -221,6 +246,7 @@ class RunningScript:
                 )
                 code = os.EX_TEMPFAIL
             self._life.on_exit(code)
+            self._shortcuts.on_exit(code)
             self._ranks.close()
             if code:
                 self._command.kill()
@@ -238,6 +264,7 @@ class RunningScript:
 
     def _combine(self, arrivals: list[Arrival]) -> Report:
         first = arrivals[0]
+        self._has_micro_batches = first.data.recipe.micro_batches > 1
         found = find_slots(arrivals)
         if is_first := bool(first.frozen):
             self._holders.clear()
@@ -437,7 +464,7 @@ class RunningScript:
     # Failures
 
     def _mention_shared_files(self) -> None:
-        if forget_notes(self.undo_log, COLLIDED) and self._life.is_first_failure:
+        if self.files is not None and self.files.has_collided and self._life.is_first_failure:
             logger.warning(
                 f"the command of machine {self.machine} has failed. If it works alone, the cause may be that with "
                 "--local, all machines write the same files. Give each its own output, as with out-{machine}, or its "
@@ -445,9 +472,13 @@ class RunningScript:
             )
 
     def restart_if_failed(self) -> None:
-        """Other scripts are training, so this one can rejoin them. If all scripts fail, none is restarted."""
-        if warning := self._life.plan_restart(self.global_step):
-            user_messages.report(user_messages.HostWarning(warning))
+        """Other scripts are training, so this one can rejoin them."""
+        if not (warning := self._life.plan_restart(self.global_step)):
+            return
+        blamed = self._shortcuts.disable_suspects(has_micro_batches=self._has_micro_batches)
+        if (blamed := blamed.difference(self.config.disabled_shortcuts)) and self.state == "starting":
+            warning += f" without {list_shortcuts(blamed)}, which may have caused the error. That may be slower"
+        user_messages.report(user_messages.HostWarning(warning))
 
     @property
     def is_start_due(self) -> bool:
@@ -465,6 +496,7 @@ class RunningScript:
 
     def terminate(self, number: int) -> None:
         """Ask the command to end for good, with this signal. Any thread may call this."""
+        self._is_terminated = True
         self._life.give_up()
         self._command.terminate(number)
 
@@ -480,9 +512,8 @@ class RunningScript:
         self._close_undo_log()
 
     def _close_undo_log(self, *, had_nothing_to_train: bool = False) -> None:
-        if self.exit_code != 0:
-            for action in OF_RUNNING_COPY:
-                forget_notes(self.undo_log, action)
+        if self.exit_code != 0 and self.files is not None:
+            self.files.discard()
         of_set_up, of_training = NewFiles(self.undo_log.config.folder).read()
         self.files_of_set_up += of_set_up
         self.files_of_training += of_training

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
 
 from stretto.hooks.leader_messages import TrainingHistory
 from stretto.hooks.shared.checkpoints import list_whole
@@ -18,17 +16,14 @@ from stretto.joined.machine.script import RunningScript
 from stretto.joined.protocol.ports import Script
 from stretto.joined.saved.run import OptimizerState
 
-_BUSY: Final = 0.01
-"""The optimizer state is copied in each round if that takes at most this part of the time."""
-
 
 class ScriptState:
-    """Outlives the script.
+    """A copy of the script's history and optimizer state, for a script that starts again.
 
     Attributes:
         history, optimizer: each names its step.
         folders: in which a script of this run has last saved its checkpoints on this disk.
-        has_skipped: whether the optimizer state of the last round was not worth a copy.
+        has_skipped: whether the last round has copied no optimizer state.
     """
 
     def __init__(self, label: int, memory: SharedMemory, disk: DiskTensors) -> None:
@@ -36,8 +31,6 @@ class ScriptState:
         self._memory = memory
         self._disk = disk
         self._checkpoints: Checkpoints | None = None
-        self._round_at = time.monotonic()
-        self._copy_seconds = 0.0
         self._past: TrainingHistory | None = None
         self._past_round = 0
         self._former_roots: Sequence[str] = ()
@@ -106,20 +99,14 @@ class ScriptState:
             return self.history and replace(self.history, own=None)
         return replace(self.history or past, training=past.training, global_step=past.global_step, own=past.own)
 
-    def keep_optimizer(self, script: Script, global_step: int, *, is_needed: bool) -> None:
-        begun = time.monotonic()
-        self.has_skipped = not is_needed and self._copy_seconds > _BUSY * (begun - self._round_at)
-        self._round_at = begun
-        self.optimizer = None
-        if not self.has_skipped:
-            self.optimizer = optimizer_state.copy_from(script, self._memory, self._disk, global_step)
-            self._copy_seconds = time.monotonic() - begun
+    def keep_optimizer(self, script: Script, global_step: int) -> None:
+        self.has_skipped = False
+        self.optimizer = None  # (to free its space first)
+        self.optimizer = optimizer_state.copy_from(script, self._memory, self._disk, global_step)
 
     def skip_optimizer(self) -> None:
-        """The round has not copied the weights, without which the optimizer state is of no use."""
+        """The round has not copied the weights, so the optimizer state stays that of the earlier ones."""
         self.has_skipped = True
-        self._round_at = time.monotonic()
-        self.optimizer = None
 
     def optimizer_at(self, global_step: int) -> OptimizerState | None:
         state = self.optimizer

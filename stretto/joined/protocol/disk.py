@@ -49,6 +49,10 @@ class Disk:
         """
         return None
 
+    def find_last_copy(self) -> Saved | None:
+        """Like :meth:`find_saved`, for the last round of this run that has copied the scripts' weights."""
+        return None
+
     def settle_saved(self, *, loads: bool) -> None:
         """Make its weights those of the run, or forget it. All machines call it."""
 

@@ -29,10 +29,17 @@ from stretto.joined.protocol import (
     events,
     leadership,
     resuming,
+    retries,
     shares,
 )
 from stretto.joined.protocol.disk import Disk, Extras, Saved
-from stretto.joined.protocol.divisions import begin_trial, continue_trial, division_of, find_reason_for_epochs
+from stretto.joined.protocol.divisions import (
+    begin_trial,
+    continue_trial,
+    division_of,
+    find_reason_for_epochs,
+    sync_mode_of,
+)
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.gathering import CutOff, gather
 from stretto.joined.protocol.ports import GradientBuffer, Group, Host, Script, Weights
@@ -196,22 +203,40 @@ class Machine:
         Raises:
             StrettoError: a command has ended before the first round.
         """
+        reason = find_reason_for_epochs(self._weights.config, self.state, statuses)
+        if reason is None and (blamed := retries.find_blamed(self._weights.config, self.state, statuses)):
+            self._retry_without(blamed)
+            return True
         ended = [status for status in statuses if status.state in ("finished", "failed")]
         if ended and not self.state.round:
-            if not any(gather(self._group, self._host.has_files_of_first_start, bool).values()):
+            has_passed_set_up = any(status.suspects for status in ended)
+            if has_passed_set_up or not any(gather(self._group, self._host.has_files_of_first_start, bool).values()):
                 raise ended_early(ended[0])
             self._say("the scripts start once more, without the files that their first start has created")
             self._close_script()
             self._host.discard_first_start(with_set_up=True)
             self.state = apply(self.state, events.CommandsRestarted())
             return True
-        if (reason := find_reason_for_epochs(self._weights.config, self.state, statuses)) is None:
+        if reason is None:
             return False
         self._discard_training()
         assert self.state.trial is not None
         self._start.fall_back(reason, self.state.trial)
         self.state = apply(self.state, events.TrainingDiscarded())
         return True
+
+    def _retry_without(self, shortcuts: frozenset[str]) -> None:
+        """Let all scripts start again. Between all-reduces only they had the weights, so the run resumes a copy."""
+        config = self._weights.config
+        self._say(retries.describe_retry(shortcuts))
+        self._close_script()
+        self._weights.publish(replace(config, disabled_shortcuts=(*config.disabled_shortcuts, *sorted(shortcuts))))
+        if not self.state.round:
+            self._host.discard_first_start()
+            self.state = apply(self.state, events.CommandsRestarted())
+        elif sync_mode_of(config, self.state).is_synchronous and (saved := self._disk.find_last_copy()) is not None:
+            self._saved = saved
+            self.state = resuming.begin_again(saved)
 
     def _discard_training(self) -> None:
         self._close_script()
@@ -292,11 +317,15 @@ class Machine:
         config = self._weights.config
         own = []
         if sender == self._group.label:
-            own.append((self.state, config.division, config.machines, self._progress.recall(), self._disk.extras))
+            choices = (config.division, config.machines, config.disabled_shortcuts)
+            own.append((self.state, *choices, self._progress.recall(), self._disk.extras))
         self._weights.catch_up(sender)
-        found = gather(self._group, own, list[tuple[RunState, str, int, History, Extras]])
+        found = gather(self._group, own, list[tuple[RunState, str, int, tuple[str, ...], History, Extras]])
         if sender in found:
-            self.state, division, machines, history, extras = found[sender][0]
+            self.state, division, machines, disabled, history, extras = found[sender][0]
+            if disabled != config.disabled_shortcuts:
+                self._close_script()
+                self._weights.publish(replace(self._weights.config, disabled_shortcuts=disabled))
             if division != config.division:  # The training has started again while this machine was away.
                 self._discard_training()
                 self._weights.publish(replace(self._weights.config, division=division, machines=machines))

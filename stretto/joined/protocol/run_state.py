@@ -35,6 +35,7 @@ class RunConfig(Struct, kw_only=True):
         frozen: the packed description of the frozen weights; empty if it cannot be compared.
         stages: the first slots, and those that were added each time.
         unequalized: the tensors that are embeddings or factors of LoRA.
+        disabled_shortcuts: those that may have made all scripts fail. They are not saved.
     """
 
     options: Options
@@ -49,6 +50,7 @@ class RunConfig(Struct, kw_only=True):
     frozen: bytes = b""
     stages: list[list[Slot]] = []
     unequalized: tuple[str, ...] = ()
+    disabled_shortcuts: tuple[str, ...] = ()
 
     @property
     def is_default(self) -> bool:

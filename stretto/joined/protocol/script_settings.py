@@ -25,4 +25,5 @@ def settings_for(
         fractions=config.first_fractions,
         all_reduces=sync_mode_of(config, RunState()).is_synchronous,
         briefing=briefing,
+        disabled_shortcuts=config.disabled_shortcuts,
     )

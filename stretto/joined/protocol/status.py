@@ -114,6 +114,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
         state_of_script: if the script has finished, the state of the run when it last got weights.
         has_shared_weights: whether its script has ended with weights that all machines had.
         has_false_past: whether its script has fast-forwarded, and has not got all that it knew before.
+        suspects: if its script has failed, the shortcuts that it had come to.
         record_end: how far it has the record of the script's reads; None once that is full.
         checksum: that of the model with which its script has ended; 0 if that is not known.
         folder: in which its script has run, if that has finished.
@@ -145,6 +146,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
     state_of_script: RunState | None = None
     has_shared_weights: bool = False
     has_false_past: bool = False
+    suspects: frozenset[str] = frozenset()
     record_end: int | None = -1
     checksum: int = 0
     folder: str = ""

@@ -152,6 +152,8 @@ def _from_saved(value: Any) -> Any:
             "suspects": {},
             "slices_unknown_loss": False,
         }
+    elif isinstance(value, saved.SavedConfig):
+        given["disabled_shortcuts"] = ()
     elif isinstance(value, saved.SavedState):
         given |= {"datasets": (), "has_several_datasets": False, "restored_round": 0, "trial": None}
     elif isinstance(value, saved.SavedSharing):

@@ -168,6 +168,10 @@ class ToyScript:
     def has_false_past(self) -> bool:
         return False
 
+    @property
+    def suspects(self) -> frozenset[str]:
+        return frozenset()
+
     def adopt_history(self, history: TrainingHistory) -> None:
         self.command.metrics = dict(json.loads(history.state))
 

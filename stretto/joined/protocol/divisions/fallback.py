@@ -13,14 +13,13 @@ from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.hooks.shared.recipes import EPOCHS, SLICES
 from stretto.joined.protocol import trade_offs
 from stretto.joined.protocol.attendance import is_active
+from stretto.joined.protocol.retries import EXCEPTION, find_blamed
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.sharing import Trial
 from stretto.joined.protocol.status import Participant, Status, find_participants
 from stretto.joined.protocol.sync import cadence, choosing
 
 _FIRST_SHARED_STEPS: Final = 3
-_EXCEPTION: Final = 1
-"""The exit code of Python, and of the usual launchers, after an uncaught one."""
 _MAX_LOST_SECONDS: Final = 600.0
 """A training that has run for longer does not start again."""
 
@@ -58,7 +57,9 @@ def find_reason_for_epochs(config: RunConfig, state: RunState, statuses: Sequenc
         return None
     scripts = [status for status in statuses if status.machine is not None]
     if scripts and all(_has_failed_at_once(status, trial) for status in scripts):
-        return because(Cause.FAILED_SHARING)
+        # Without placeholders, the machines still share their steps. Without slices, they would share nothing.
+        may_retry = config.division != SLICES and find_blamed(config, state, statuses)
+        return None if may_retry else because(Cause.FAILED_SHARING)
     if len(scripts) < config.machines:
         return None  # A shard would stay untrained.
     active = [status for status in scripts if is_active(status, state)]
@@ -68,7 +69,7 @@ def find_reason_for_epochs(config: RunConfig, state: RunState, statuses: Sequenc
 
 
 def _has_failed_at_once(status: Status, trial: Trial) -> bool:
-    has_raised = status.state == "failed" and status.exit_code == _EXCEPTION
+    has_raised = status.state == "failed" and status.exit_code == EXCEPTION
     return has_raised and status.global_step < trial.last_doubtful_step
 
 
