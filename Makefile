@@ -186,7 +186,7 @@ site: $(PAGES)
 _doctests: $(PAGES)
 	$(call say,doctests in docs and modules)
 	@$(BIN)/python -m pytest --doctest-modules --doctest-glob='*.md' --ignore docs/reference \
-		--ignore stretto/hooks/script/startup stretto docs README.md
+		--ignore stretto/hooks/intercept/startup stretto docs README.md
 
 clean:
 	@rm -rf $(VENV) build dist site .pytest_cache .mypy_cache .ruff_cache .hypothesis

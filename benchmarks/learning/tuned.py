@@ -17,9 +17,9 @@ from torch import Tensor
 from benchmarks.learning.recipes import RECIPES, Training
 from stretto.collectives.tile_sum import add_payloads
 from stretto.core import native
-from stretto.hooks.gradient_messages import ReadGradients, WriteGradients
-from stretto.hooks.script.gradients import TiledGradients
-from stretto.hooks.script.momentum import orthogonalizes
+from stretto.hooks.messages.gradients import ReadGradients, WriteGradients
+from stretto.hooks.script.gradients.tiled import TiledGradients
+from stretto.hooks.script.optimizers.momentum import orthogonalizes
 from stretto.hooks.shared.tiles import Precision, TileBucket
 from stretto.joined.protocol.sync.choosing import least_bits
 

@@ -26,15 +26,15 @@ from .data import RankData
 from .encoding import decode, encode
 from .files.guard import FileGuard, guard_for
 from .frameworks import patching
+from .intercept.store_port import replace_store_ports
+from .intercept.transparency import hide_hooks
 from .loss.install import install_check
 from .past.loop import LoopPast
 from .restarted_files import CatchUpFiles, guard_compiled_writers
-from .script.modules import Modules
-from .script.plateaus import PlateauMetrics
+from .script.model.modules import Modules
+from .script.optimizers.plateaus import PlateauMetrics
+from .script.optimizers.schedules import Schedules
 from .script.rank import Rank
-from .script.schedules import Schedules
-from .script.store_port import replace_store_ports
-from .script.transparency import hide_hooks
 from .script.unannounced_saves import follow_saves
 from .settings import VARIABLE, Settings
 from .shared.import_watch import when_imported

@@ -21,7 +21,7 @@ from .files.guard import FileGuard
 from .files.shared_paths import share_paths
 from .files.undo_log import list_open_files
 from .frameworks.patching import replace
-from .script.past import Past
+from .script.history.past import Past
 from .shared.checkpoints import is_checkpoint_name
 from .shared.import_watch import when_imported
 from .shared.logging import logger

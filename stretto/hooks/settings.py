@@ -7,11 +7,11 @@ from typing import Final
 
 from .encoding import Message
 from .files.config import UndoConfig
-from .leader_messages import Briefing
+from .messages.leader import Briefing
 from .shared.tiles import EXACT
 
 VARIABLE: Final = "STRETTO_JOIN"
-"""Holds the :class:`Settings` as JSON. ``script/startup/sitecustomize.py`` has this name too."""
+"""Holds the :class:`Settings` as JSON. ``intercept/startup/sitecustomize.py`` has this name too."""
 ALLREDUCE: Final = "allreduce"
 """The strategy that all-reduces the gradients of each shared step."""
 ALLREDUCE_BY_BITS: Final = {EXACT: ALLREDUCE} | {bits: f"{ALLREDUCE}(codec=scaled_int{bits})" for bits in (8, 4)}

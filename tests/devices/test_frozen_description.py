@@ -4,7 +4,7 @@ import pytest
 import torch
 from support.devices import DEVICE, in_fork
 
-from stretto.hooks.script.frozen import _describe
+from stretto.hooks.script.model.frozen import _describe
 
 pytestmark = pytest.mark.network
 

@@ -9,10 +9,10 @@ from support.devices import CPU, DEVICE, in_fork, standin_only
 from support.tiled_gradients import Payload
 from torch import nn
 
-from stretto.hooks.messages import Add, Arrival, DigestWeights, Read, Resume, Write
+from stretto.hooks.messages.rounds import Add, Arrival, DigestWeights, Read, Resume, Write
 from stretto.hooks.script import copies
-from stretto.hooks.script.model import RankModel
-from stretto.hooks.script.modules import Modules
+from stretto.hooks.script.model.modules import Modules
+from stretto.hooks.script.model.rank_model import RankModel
 from stretto.hooks.shared import tiles
 
 

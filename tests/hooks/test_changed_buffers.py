@@ -7,10 +7,10 @@ import pytest
 import torch
 from torch import nn
 
-from stretto.hooks.messages import StateTensor
-from stretto.hooks.script.changed_buffers import ChangedBuffers
-from stretto.hooks.script.modules import Modules
-from stretto.hooks.script.tensors import TrainedTensors
+from stretto.hooks.messages.rounds import StateTensor
+from stretto.hooks.script.model.changed_buffers import ChangedBuffers
+from stretto.hooks.script.model.modules import Modules
+from stretto.hooks.script.model.tensors import TrainedTensors
 from stretto.joined.protocol.replicas import ReplicaProgress
 from stretto.joined.protocol.state_transfer import plan_buffer_buckets
 

@@ -6,8 +6,8 @@ import sys
 from pathlib import Path
 
 from stretto import hooks
-from stretto.hooks.data_messages import Measure, Probe
 from stretto.hooks.encoding import decode, encode
+from stretto.hooks.messages.data import Measure, Probe
 from stretto.hooks.settings import Options, Settings
 
 HOOKS = Path(hooks.__file__).parent

@@ -7,8 +7,8 @@ import torch
 from torch import nn
 from torch.testing._internal.two_tensor import TwoTensor
 
-from stretto.hooks.script import frozen as script
-from stretto.hooks.script.modules import name_parameters
+from stretto.hooks.script.model import frozen as script
+from stretto.hooks.script.model.modules import name_parameters
 from stretto.hooks.shared.checksum import checksum
 from stretto.joined.protocol import frozen
 

@@ -6,7 +6,7 @@ from support.offering_rank import OfferingRank
 from torch import nn
 
 from stretto.core import native
-from stretto.hooks.script.gradient_layout import find_layout
+from stretto.hooks.script.gradients.layout import find_layout
 from stretto.hooks.shared.checksum import Checksums
 
 

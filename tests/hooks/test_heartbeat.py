@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from stretto.hooks.encoding import encode
-from stretto.hooks.messages import HEADER_BYTES, Resume
-from stretto.hooks.script.connection import MachineConnection
-from stretto.hooks.script.heartbeat import Heartbeat
+from stretto.hooks.messages.rounds import HEADER_BYTES, Resume
+from stretto.hooks.script.link.connection import MachineConnection
+from stretto.hooks.script.link.heartbeat import Heartbeat
 from stretto.hooks.settings import Options
 from stretto.joined.protocol.divisions.paces import slow_down
 from stretto.joined.protocol.replicas import ReplicaProgress
@@ -20,7 +20,7 @@ from stretto.joined.protocol.status import Effort, Participant, Report
 
 
 def test_batches_and_forward_passes_and_checkpoints_are_signs_of_life_but_logs_are_not(tmp_path, monkeypatch):
-    monkeypatch.setattr("stretto.hooks.script.heartbeat.has_compiled", lambda: False)  # other tests compile
+    monkeypatch.setattr("stretto.hooks.script.link.heartbeat.has_compiled", lambda: False)  # other tests compile
     batches, beats = [], []
     heartbeat = Heartbeat(batches.__len__, lambda: beats.append(1))
 
@@ -36,7 +36,7 @@ def test_batches_and_forward_passes_and_checkpoints_are_signs_of_life_but_logs_a
 
 
 def test_a_rank_that_waits_for_a_hung_one_shows_no_life_although_its_threads_work(tmp_path, monkeypatch):
-    monkeypatch.setattr("stretto.hooks.script.connection.end_with_pipe", os.close)
+    monkeypatch.setattr("stretto.hooks.script.link.connection.end_with_pipe", os.close)
     header, address = tmp_path / "header", f"stretto-heartbeat-{os.getpid()}"
     header.write_bytes(bytes(HEADER_BYTES))
     with ThreadPoolExecutor() as pool, socket.socket(socket.AF_UNIX) as listener, header.open("r+b") as file:

@@ -9,7 +9,7 @@ import torch
 from support.divided_data import DATA, disagreements, draw, run
 from torch.utils.data import DataLoader
 
-from stretto.hooks.data_messages import DataOrder
+from stretto.hooks.messages.data import DataOrder
 from stretto.hooks.settings import Options, Settings
 from stretto.hooks.shared.recipes import BATCHES, Recipe
 from stretto.hooks.step.controller import StepController

@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from stretto.hooks.messages import Resume
-from stretto.hooks.script.learning_rates import LearningRates
+from stretto.hooks.messages.rounds import Resume
+from stretto.hooks.script.optimizers.learning_rates import LearningRates
 from stretto.hooks.settings import Options
 from stretto.joined.protocol.rates import default_factor, has_default_factor, shortening_of
 from stretto.joined.protocol.reporting.first_lines import describe_factor

@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from stretto.hooks.script.losses import StepLosses
+from stretto.hooks.script.gradients.losses import StepLosses
 
 
 def train(losses, *values, fraction=1.0, micro_batches=1.0, call=None):

@@ -7,12 +7,12 @@ import pytest
 import torch
 from torch import nn
 
-from stretto.hooks.messages import Arrival, Resume
-from stretto.hooks.script.changed_buffers import ChangedBuffers
-from stretto.hooks.script.frozen import FrozenWeights
-from stretto.hooks.script.model import RankModel
-from stretto.hooks.script.modules import Modules
-from stretto.hooks.script.tensors import TrainedTensors
+from stretto.hooks.messages.rounds import Arrival, Resume
+from stretto.hooks.script.model.changed_buffers import ChangedBuffers
+from stretto.hooks.script.model.frozen import FrozenWeights
+from stretto.hooks.script.model.modules import Modules
+from stretto.hooks.script.model.rank_model import RankModel
+from stretto.hooks.script.model.tensors import TrainedTensors
 from stretto.joined.protocol import frozen
 
 
@@ -28,8 +28,8 @@ class Teacher(nn.Sequential):
 
 @pytest.fixture(autouse=True)
 def _nothing_is_compiled(monkeypatch):
-    monkeypatch.setattr("stretto.hooks.script.module_uses.has_compiled", lambda: False)  # (other tests compile)
-    monkeypatch.setattr("stretto.hooks.script.module_uses.before_each_compilation", lambda _: None)
+    monkeypatch.setattr("stretto.hooks.script.model.module_uses.has_compiled", lambda: False)  # (other tests compile)
+    monkeypatch.setattr("stretto.hooks.script.model.module_uses.before_each_compilation", lambda _: None)
 
 
 def survey(*models, first_step=lambda _: None):

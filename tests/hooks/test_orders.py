@@ -6,9 +6,9 @@ import pytest
 import torch
 from torch import nn
 
-from stretto.hooks.messages import Add, Read, Write
-from stretto.hooks.script.optimizer_states import OptimizerStates, WeightKeys, count_steps
-from stretto.hooks.script.tensors import TrainedTensors
+from stretto.hooks.messages.rounds import Add, Read, Write
+from stretto.hooks.script.model.tensors import TrainedTensors
+from stretto.hooks.script.optimizers.states import OptimizerStates, WeightKeys, count_steps
 from stretto.hooks.shared.master_weights import MasterWeights
 
 NAME = "0.0.0.0"

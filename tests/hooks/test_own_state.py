@@ -11,12 +11,12 @@ import pytest
 import torch
 from torch.optim.lr_scheduler import CosineAnnealingLR, ExponentialLR, LambdaLR, SequentialLR
 
-from stretto.hooks.leader_messages import TrainingHistory
-from stretto.hooks.script.attribute_values import read_value, write_value
-from stretto.hooks.script.callback_files import CallbackFiles
-from stretto.hooks.script.callback_states import Callback, CallbackStates
-from stretto.hooks.script.own_state import OwnState
-from stretto.hooks.script.schedule_states import ScheduleStates
+from stretto.hooks.messages.leader import TrainingHistory
+from stretto.hooks.script.history.attribute_values import read_value, write_value
+from stretto.hooks.script.history.callback_files import CallbackFiles
+from stretto.hooks.script.history.callback_states import Callback, CallbackStates
+from stretto.hooks.script.history.own_state import OwnState
+from stretto.hooks.script.history.schedule_states import ScheduleStates
 from stretto.hooks.step.divisions import DIVISIONS
 
 
@@ -123,7 +123,7 @@ def test_a_resume_keeps_the_longer_schedule_that_the_user_has_chosen():
 def files(monkeypatch, tmp_path):
     """Has saved ``best.pt``. An audit hook cannot be removed, so the tests raise the events themselves."""
     monkeypatch.setattr("sys.addaudithook", lambda _: None)
-    monkeypatch.setattr("stretto.hooks.script.callback_files.when_imported", lambda *_: None)
+    monkeypatch.setattr("stretto.hooks.script.history.callback_files.when_imported", lambda *_: None)
     files = CallbackFiles(0)
     with files.recording():
         files._on_event("open", (tmp_path / "best.pt", "w", os.O_TRUNC))

@@ -6,7 +6,7 @@ import zlib
 import pytest
 import torch
 
-from stretto.hooks.leader_messages import RecordPiece
+from stretto.hooks.messages.leader import RecordPiece
 from stretto.hooks.past.record import Recorder, to_tensor, unpack
 from stretto.joined.protocol.record import Record
 

@@ -9,9 +9,9 @@ from torch.optim import lr_scheduler as lr
 from torch.utils.data import DataLoader
 
 from stretto.errors import UsageError
-from stretto.hooks.messages import Resume
-from stretto.hooks.script.learning_rates import LearningRates
-from stretto.hooks.script.schedules import Schedules
+from stretto.hooks.messages.rounds import Resume
+from stretto.hooks.script.optimizers.learning_rates import LearningRates
+from stretto.hooks.script.optimizers.schedules import Schedules
 from stretto.hooks.settings import Options
 from stretto.hooks.step.divisions import DIVISIONS
 

@@ -16,7 +16,7 @@ from stretto.hooks.data import RankData
 from stretto.hooks.loss.check import LossCheck
 from stretto.hooks.loss.labels import MIXED, StorageLabels
 from stretto.hooks.loss.rules import Call, label_result
-from stretto.hooks.messages import Resume
+from stretto.hooks.messages.rounds import Resume
 from stretto.hooks.settings import Options, Settings
 from stretto.hooks.shared.errors import UsageError
 from stretto.hooks.shared.reasons import Cause

@@ -2,8 +2,8 @@
 
 import pytest
 
-from stretto.hooks.gradient_messages import Proceed
-from stretto.hooks.messages import Resume
+from stretto.hooks.messages.gradients import Proceed
+from stretto.hooks.messages.rounds import Resume
 from stretto.hooks.settings import Options, Settings
 from stretto.hooks.step.controller import StepController
 from stretto.hooks.step.optimizer_calls import ParameterSet

@@ -2,7 +2,7 @@
 
 import pytest
 
-from stretto.hooks.script.work import MicroBatchTimer
+from stretto.hooks.script.timing import MicroBatchTimer
 
 
 class LaggingDevice:

@@ -7,7 +7,7 @@ from torch import nn
 
 from stretto.collectives.tile_sum import add_payloads
 from stretto.core import native
-from stretto.hooks.gradient_messages import WriteGradients
+from stretto.hooks.messages.gradients import WriteGradients
 
 ALL_BITS = pytest.mark.parametrize(("bits", "error"), [(32, 1e-6), (8, 0.02), (4, 0.25)])
 

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from stretto.hooks.data_messages import DataState
+from stretto.hooks.messages.data import DataState
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.assignments import Assignment
 from stretto.hooks.shared.recipes import BATCHES, SLICES, Recipe

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from stretto.cli._safety import SafetyNote
 from stretto.errors import DataError, UsageError
-from stretto.hooks.leader_messages import TrainingHistory
+from stretto.hooks.messages.leader import TrainingHistory
 from stretto.joined.backup.buckets import check_url, find_run
 from stretto.joined.backup.keeper import BackupKeeper
 from stretto.joined.backup.lost_files import restore_lost

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from stretto.hooks.gradient_messages import Gradients, ScalerState
+from stretto.hooks.messages.gradients import Gradients, ScalerState
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.sync.contributions import find_work, is_each_once, judge

@@ -2,8 +2,8 @@
 
 import pytest
 
-from stretto.hooks.data_messages import DataState, Reading
-from stretto.hooks.messages import StepParts
+from stretto.hooks.messages.data import DataState, Reading
+from stretto.hooks.messages.rounds import StepParts
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.division_choice import choose
 from stretto.hooks.shared.recipes import Recipe

@@ -94,8 +94,8 @@ def test_warnings_pass_a_filter_for_warnings(healthy):
 def test_the_others_wait_for_a_script_that_only_makes_forward_passes(healthy, monkeypatch, divide):
     monkeypatch.setattr("stretto.joined.protocol.attendance.PATIENCE_SECONDS", 4)
     monkeypatch.setattr("stretto.joined.protocol.machine._STEPPING_SECONDS", 0.5)
-    monkeypatch.setattr("stretto.hooks.script.heartbeat._SECONDS", 0.1)
-    monkeypatch.setattr("stretto.hooks.script.heartbeat.has_compiled", lambda: False)  # other tests compile
+    monkeypatch.setattr("stretto.hooks.script.link.heartbeat._SECONDS", 0.1)
+    monkeypatch.setattr("stretto.hooks.script.link.heartbeat.has_compiled", lambda: False)  # other tests compile
     ended = healthy("evaluating_alone", f"--divide={divide}", seconds=8)
     assert ended.code == 0 and ended.has_one_model() and "stalled" not in ended.said
 

@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace as replace_fields
 
 from stretto.errors import Disagreement, UsageError
-from stretto.hooks.data_messages import DataState
-from stretto.hooks.messages import Arrival, NewTensor
+from stretto.hooks.messages.data import DataState
+from stretto.hooks.messages.rounds import Arrival, NewTensor
 from stretto.hooks.settings import Options
 from stretto.hooks.step.optimizer_calls import OptimizerCalls, ParameterSet
 from stretto.joined.protocol import checks, data_checks

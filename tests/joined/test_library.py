@@ -10,7 +10,7 @@ import torch
 from support.tiled_gradients import Payload
 
 import stretto
-from stretto.hooks.gradient_messages import ReadGradients
+from stretto.hooks.messages.gradients import ReadGradients
 from stretto.joined.machine.adapter import AgentCollectives
 from stretto.joined.machine.gradients import GradientBuffer
 from stretto.simulation.joined.cluster import JoinedCluster

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from stretto.errors import Disagreement
-from stretto.hooks.gradient_messages import Gradients, Overlap, ScalerState
+from stretto.hooks.messages.gradients import Gradients, Overlap, ScalerState
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Cause
 from stretto.hooks.shared.tiles import Tiles

@@ -10,10 +10,10 @@ import torch
 
 from stretto.hooks.frameworks.context import AdapterContext
 from stretto.hooks.frameworks.transformers.state import TrainerState
-from stretto.hooks.leader_messages import ENDING, OFFSET, STOP, Answer, Briefing, Decision, TrainingHistory
-from stretto.hooks.messages import Resume
-from stretto.hooks.script.history import RankHistory
-from stretto.hooks.script.leader import Leader
+from stretto.hooks.messages.leader import ENDING, OFFSET, STOP, Answer, Briefing, Decision, TrainingHistory
+from stretto.hooks.messages.rounds import Resume
+from stretto.hooks.script.history.rank_history import RankHistory
+from stretto.hooks.script.link.leader import Leader
 from stretto.hooks.settings import Options, Settings
 from stretto.hooks.shared.errors import UsageError
 from stretto.hooks.shared.recipes import BATCHES, Recipe

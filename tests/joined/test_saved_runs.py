@@ -15,7 +15,7 @@ from torch.distributed.tensor import Shard
 from stretto.checkpoint.tensor_file import read_tensors
 from stretto.cli import main
 from stretto.errors import DataError, UsageError
-from stretto.hooks.messages import Buffer
+from stretto.hooks.messages.rounds import Buffer
 from stretto.joined.machine import saving
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.saved.run import SavedRun, read_run

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from stretto.errors import UsageError
-from stretto.hooks.data_messages import DataState, Reading
+from stretto.hooks.messages.data import DataState, Reading
 from stretto.hooks.settings import Options
 from stretto.joined.launch import Launch
 from stretto.joined.machine import speeds

@@ -10,7 +10,7 @@ import pytest
 
 from stretto.core.linux import has_exited
 from stretto.errors import UsageError
-from stretto.hooks.leader_messages import Briefing
+from stretto.hooks.messages.leader import Briefing
 from stretto.hooks.settings import VARIABLE, Options
 from stretto.joined.launch import SHARED_PATHS_VARIABLE, Launch
 from stretto.joined.machine.memory import SharedMemory

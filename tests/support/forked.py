@@ -23,7 +23,7 @@ from types import SimpleNamespace
 from typing import IO, Any, Final, NoReturn
 
 from stretto.communicator.fork import fork
-from stretto.hooks.script.startup.sitecustomize import _leave_mark
+from stretto.hooks.intercept.startup.sitecustomize import _leave_mark
 from stretto.launch import process_groups
 from stretto.parallel.replica import processes as replica_processes
 

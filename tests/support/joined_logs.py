@@ -3,7 +3,7 @@
 import msgspec
 from msgspec.structs import replace
 
-from stretto.hooks.data_messages import DataState, Reading
+from stretto.hooks.messages.data import DataState, Reading
 from stretto.hooks.settings import Options
 from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.plan import plan_round

@@ -8,9 +8,9 @@ from unittest.mock import Mock
 import torch
 
 from stretto.core import native
-from stretto.hooks.gradient_messages import Proceed, ReadGradients, WriteGradients
-from stretto.hooks.script.gradient_exchange import GradientExchange
-from stretto.hooks.script.work import WorkClock
+from stretto.hooks.messages.gradients import Proceed, ReadGradients, WriteGradients
+from stretto.hooks.script.gradients.exchange import GradientExchange
+from stretto.hooks.script.timing import WorkClock
 from stretto.hooks.shared.tiles import Precision
 from stretto.hooks.step.values import Contribution
 

@@ -3,8 +3,8 @@
 import torch
 
 from stretto.core import native
-from stretto.hooks.gradient_messages import ReadGradients, WriteGradients
-from stretto.hooks.script.gradients import TiledGradients
+from stretto.hooks.messages.gradients import ReadGradients, WriteGradients
+from stretto.hooks.script.gradients.tiled import TiledGradients
 from stretto.hooks.shared.tiles import Precision, TileBucket
 
 

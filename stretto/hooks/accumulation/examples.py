@@ -10,11 +10,11 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
+from ..calls.outputs import Shape, ShapeRules
+from ..calls.tracked import Tracked
+from ..calls.trees import leaves, map_leaves, outline
 from ..shared.errors import UsageError
 from ..shared.torch_internals import make_without_data
-from .nested import leaves, map_leaves, outline
-from .shapes import Shape, ShapeRules
-from .tracked import Tracked
 
 _ENOUGH: Final = 2
 """A call may be deferred once so many in a row have done nothing but return their results."""

@@ -10,12 +10,12 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from ..calls.call import Call, has_parameters
+from ..calls.tracked import Tracked, find_tracked, owner_of, release
 from ..shared.torch_internals import before_each_compilation, has_hooks
 from . import graphs
-from .calls import Call, has_parameters
 from .forward_state import ForwardState
 from .micro_batch import MicroBatch
-from .tracked import Tracked, find_tracked, owner_of, release
 
 
 class Place(NamedTuple):

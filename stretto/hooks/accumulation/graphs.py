@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 
 import torch
 
-from .nested import leaves
+from ..calls.trees import leaves
 
 
 def find_nodes(roots: Iterable[Any]) -> set[Any]:

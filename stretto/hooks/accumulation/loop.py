@@ -15,7 +15,7 @@ from torch import Tensor
 from ..data import RankData
 from ..data.random_streams import CommonState
 from ..frameworks import patching
-from ..script.gradients import parameters_of
+from ..script.gradients.tiled import parameters_of
 from ..script.rank import Rank
 from ..settings import Settings
 from ..shared.seeds import derive_seed

@@ -15,18 +15,18 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
+from ..calls.call import LIKE_OTHER, Call, asks_for_shape, ignores_values, name_of
+from ..calls.effects import read_effects
+from ..calls.tracked import Lineage, Slot, Tracked, find_tracked, owner_of, release, released, slot_of, sum_up, track
+from ..calls.trees import leaves, map_leaves
 from ..data.seeded_generators import SeededGenerators
 from ..shared.torch_internals import swap_contents
 from ..shared.unrecorded import unrecorded
 from . import graphs
-from .calls import LIKE_OTHER, Call, asks_for_shape, ignores_values, name_of
 from .examples import Example, can_imitate, describe, is_cache, is_plain, list_tensors
 from .forward_state import ForwardState
-from .module_state import read_effects
-from .nested import leaves, map_leaves
 from .randomness import drawing_from
 from .tape import Entry, Tape
-from .tracked import Lineage, Slot, Tracked, find_tracked, owner_of, release, released, slot_of, sum_up, track
 
 _ABOUT_GRADIENT: Final = {"retain_grad", "register_hook"}
 _MOST_CALLS: Final = 5000

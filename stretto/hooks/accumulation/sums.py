@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..script.gradients import parameters_of
+from ..script.gradients.tiled import parameters_of
 from ..script.rank import Rank
 from ..shared.torch_internals import norm_all
 from ..step.controller import StepController

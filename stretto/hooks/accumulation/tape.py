@@ -7,13 +7,13 @@ from weakref import ref
 
 from torch import Tensor, nn
 
+from ..calls.call import Call, has_parameters, same_modes
+from ..calls.tracked import Lineage, Slot, Tracked, released, slot_of
+from ..calls.trees import leaves, map_leaves
 from ..shared.errors import UsageError
 from ..shared.torch_internals import count_writes, swap_contents
-from .calls import Call, has_parameters, same_modes
 from .examples import TensorExample
-from .nested import leaves, map_leaves
 from .randomness import drawing_from
-from .tracked import Lineage, Slot, Tracked, released, slot_of
 
 
 class Entry:

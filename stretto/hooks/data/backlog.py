@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from itertools import compress, cycle, islice
 from typing import Any, Final
 
-from ..data_messages import Shortfall
+from ..messages.data import Shortfall
 
 MAX_SAMPLES: Final = 5_000_000
 """Each rank keeps eight bytes for each sample. A longer order is not kept, and so has no backlog."""

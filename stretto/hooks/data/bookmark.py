@@ -9,7 +9,7 @@ from threading import get_ident
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from ..data_messages import DataOrder, Reading, Shortfall
+from ..messages.data import DataOrder, Reading, Shortfall
 from .backlog import find_backlog
 from .passes import DataProgress, Pass
 from .turns import Turns

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-from ..data_messages import DataOrder, DataState, Shortfall
+from ..messages.data import DataOrder, DataState, Shortfall
 from ..settings import Options, Settings
 from ..shared.recipes import Recipe
 from ..shared.seeds import derive_seed

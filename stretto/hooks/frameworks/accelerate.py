@@ -25,7 +25,7 @@ from ..data.digests import length_of
 from ..data.lazy_batches import load
 from ..data.random_streams import is_main_thread
 from ..data.sources import sampler_of
-from ..script.gradients import parameters_of
+from ..script.gradients.tiled import parameters_of
 from ..shared.errors import UsageError
 from ..shared.reasons import Cause, because
 from ..shared.recipes import Recipe

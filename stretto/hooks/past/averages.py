@@ -9,8 +9,8 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
-from ..accumulation.calls import find_target, name_of
-from ..accumulation.nested import leaves
+from ..calls.call import find_target, name_of
+from ..calls.trees import leaves
 from ..shared.torch_internals import remove_function_mode
 from .mode import Mode
 from .stand_ins import is_stand_in

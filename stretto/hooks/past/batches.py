@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from ..accumulation.examples import is_plain
-from ..accumulation.nested import leaves, map_leaves, outline
+from ..calls.trees import leaves, map_leaves, outline
 from ..data import RankData
 from ..data.random_streams import describe_generators
 from ..frameworks.patching import replace

@@ -11,7 +11,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from torch.optim import Optimizer
 
 from ..frameworks.patching import replace
-from ..script.gradients import parameters_of
+from ..script.gradients.tiled import parameters_of
 from ..shared.torch_internals import has_storage, local_tensor
 from ..shared.unrecorded import unrecorded
 from .methods import intercept

@@ -14,11 +14,11 @@ import torch
 
 from ..data import RankData
 from ..data.passes import Pass
-from ..leader_messages import RecordPiece
 from ..loss.check import LossCheck
 from ..loss.weighing import has_several_ranks
-from ..script.modules import Modules
-from ..script.past import Past
+from ..messages.leader import RecordPiece
+from ..script.history.past import Past
+from ..script.model.modules import Modules
 from ..script.rank import Rank
 from ..shared.shortcuts import SKIPPING
 from ..shared.torch_internals import has_compiled_functions

@@ -10,7 +10,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 
-from ..accumulation.tracked import Tracked
+from ..calls.tracked import Tracked
 from ..shared.torch_internals import innermost_dispatch_mode, is_transforming, without_modes, without_subclasses
 from ..shared.unrecorded import unrecorded
 from .methods import intercept

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeAlias
 import torch
 from torch import Tensor
 
-from ..leader_messages import MAX_RECORD_BYTES, RecordPiece
+from ..messages.leader import MAX_RECORD_BYTES, RecordPiece
 from ..shared.dtypes import byte_view
 
 Interval: TypeAlias = dict[str, list[Any]]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, Final
 
-from ..leader_messages import RecordPiece
+from ..messages.leader import RecordPiece
 from .record import BATCH_SIZES, IS_INCOMPLETE, LOSSES, SAVES, Interval, unpack
 from .verdict import OTHER_READS, TOO_LARGE, Verdict
 

@@ -10,10 +10,10 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 
-from ..accumulation.calls import Call, asks_for_shape, find_target, ignores_values, name_of, selects_by_mask
 from ..accumulation.examples import can_imitate, is_plain
-from ..accumulation.module_state import read_effects
-from ..accumulation.nested import leaves, map_leaves
+from ..calls.call import Call, asks_for_shape, find_target, ignores_values, name_of, selects_by_mask
+from ..calls.effects import read_effects
+from ..calls.trees import leaves, map_leaves
 from ..data import RankData
 from ..data.optional_numpy import HAS_NUMPY, np
 from ..data.random_streams import describe_generators, keeping_generators

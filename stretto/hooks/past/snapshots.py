@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
-from ..script.modules import Modules
+from ..script.model.modules import Modules
 
 
 def keep_plateaus(schedulers: Sequence[Any]) -> Callable[[], None]:

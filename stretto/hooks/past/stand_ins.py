@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 
 from ..accumulation.examples import is_plain
-from ..accumulation.nested import leaves, map_leaves, outline
-from ..accumulation.shapes import Shape, ShapeRules
+from ..calls.outputs import Shape, ShapeRules
+from ..calls.trees import leaves, map_leaves, outline
 from ..shared.torch_internals import without_subclasses
 
 SMALL: Final = 1 << 14

@@ -12,9 +12,9 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 
-from ..accumulation.calls import has_parameters
+from ..calls.call import has_parameters
 from ..frameworks.patching import replace, skip
-from ..script.gradients import parameters_of
+from ..script.gradients.tiled import parameters_of
 from ..script.rank import Rank
 from ..shared.torch_internals import has_compiled_functions, is_transforming, never_compiled
 from ..shared.unrecorded import unrecorded

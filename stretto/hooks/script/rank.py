@@ -12,37 +12,37 @@ from torch.optim import Optimizer
 from torch.utils.data import get_worker_info
 
 from ..data import RankData
-from ..leader_messages import Briefing, TrainingHistory
-from ..messages import Arrival, Proposal
+from ..messages.leader import Briefing, TrainingHistory
+from ..messages.rounds import Arrival, Proposal
 from ..settings import Settings
 from ..shared.devices import check_not_captured
 from ..shared.evaluations import find_loss
 from ..shared.unrecorded import unrecorded
 from ..step.optimizer_calls import ParameterSet
 from ..step.values import EpochProgress
-from .backward import BackwardPasses
-from .connection import MachineConnection
-from .gradient_exchange import GradientExchange, load_kernels
-from .heartbeat import Heartbeat
-from .history import RankHistory
-from .leader import Leader
-from .learning_rates import LearningRates
-from .losses import StepLosses
-from .mirrors import keeping_mirrors
-from .model import RankModel
-from .modules import Modules
-from .optimizer_randomness import OptimizerRandomness
-from .optimizer_states import count_steps
-from .optimizer_transfer import SAVED_STEP, Companions
-from .overflows import Overflows
-from .own_state import OwnState
-from .past import Past
-from .refusals import InnerOptimizers, UpdatesByHand
-from .schedule_states import ScheduleStates
-from .schedules import Schedules
+from .gradients.backward import BackwardPasses
+from .gradients.exchange import GradientExchange, load_kernels
+from .gradients.losses import StepLosses
+from .gradients.overflows import Overflows
+from .history.own_state import OwnState
+from .history.past import Past
+from .history.rank_history import RankHistory
+from .history.schedule_states import ScheduleStates
+from .link.connection import MachineConnection
+from .link.heartbeat import Heartbeat
+from .link.leader import Leader
+from .model.mirrors import keeping_mirrors
+from .model.modules import Modules
+from .model.rank_model import RankModel
+from .optimizers.learning_rates import LearningRates
+from .optimizers.randomness import OptimizerRandomness
+from .optimizers.refusals import InnerOptimizers, UpdatesByHand
+from .optimizers.schedules import Schedules
+from .optimizers.states import count_steps
+from .optimizers.transfer import SAVED_STEP, Companions
 from .side_effects import SideEffects
+from .timing import IntervalTimer, MicroBatchTimer, WorkClock
 from .unannounced_saves import UnannouncedSaves
-from .work import IntervalTimer, MicroBatchTimer, WorkClock
 
 T = TypeVar("T")
 

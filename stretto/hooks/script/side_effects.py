@@ -11,8 +11,8 @@ from ..shared.counters import read_counters
 from ..shared.reasons import Cause, because
 from ..shared.unrecorded import unrecorded
 from ..step.controller import StepController
-from .gradients import parameters_of
-from .modules import Modules, fingerprint
+from .gradients.tiled import parameters_of
+from .model.modules import Modules, fingerprint
 
 _LONGEST_PAUSE: Final = 64
 _FROZEN_SAMPLE: Final = 1 << 12

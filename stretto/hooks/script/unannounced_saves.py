@@ -20,8 +20,8 @@ from ..shared.import_watch import when_imported
 from ..shared.torch_internals import local_tensor
 from ..shared.unrecorded import unrecorded
 from ..step.controller import StepController
-from .leader import Leader
-from .tensors import TrainedTensors
+from .link.leader import Leader
+from .model.tensors import TrainedTensors
 
 _ROUTINE_STEPS: Final = 8
 """A script that reads its model more often does so for its training, as for a moving average."""

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ..gradient_messages import Proceed
-from ..messages import Resume
+from ..messages.gradients import Proceed
+from ..messages.rounds import Resume
 from ..settings import ALLREDUCE, Settings
 from ..shared.errors import UsageError
 from .orders import RunOrders

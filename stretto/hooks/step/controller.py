@@ -23,8 +23,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from ..gradient_messages import Proceed
-from ..messages import Resume
+from ..messages.gradients import Proceed
+from ..messages.rounds import Resume
 from ..settings import Settings
 from .all_reduce import AllReduceSchedule
 from .counter import StepCounter

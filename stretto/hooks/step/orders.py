@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from ..messages import Resume
+from ..messages.rounds import Resume
 from ..shared.assignments import Assignment, StepAssignment, assignment_at
 from .counter import StepCounter
 from .optimizer_calls import ParameterSet

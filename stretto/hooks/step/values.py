@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from ..gradient_messages import Gradients
+from ..messages.gradients import Gradients
 
 
 @dataclass(frozen=True)

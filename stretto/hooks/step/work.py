@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from ..gradient_messages import Proceed
+from ..messages.gradients import Proceed
 from .all_reduce import AllReduceSchedule
 from .counter import StepCounter
 from .orders import RunOrders
@@ -20,7 +20,7 @@ class StepWork:
         sliced: the fraction of its micro-batch in progress that the loader has cut out.
         has_whole_batch: whether a plain loop's gradients were replaced by those of all slices.
         tokens: None if the work counts by its samples.
-        factors: those of its latest loss, as :class:`~stretto.hooks.gradient_messages.Gradients` has them.
+        factors: those of its latest loss, as :class:`~stretto.hooks.messages.gradients.Gradients` has them.
     """
 
     def __init__(

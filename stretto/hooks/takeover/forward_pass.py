@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from ..accumulation.calls import same_modes
-from ..accumulation.nested import leaves, map_leaves
-from ..accumulation.shapes import list_sizes
+from ..calls.call import same_modes
+from ..calls.outputs import list_sizes
+from ..calls.trees import leaves, map_leaves
 
 
 class Variable:

@@ -12,10 +12,10 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
-from ..accumulation.calls import Call
-from ..accumulation.module_state import read_effects
-from ..accumulation.nested import map_leaves
 from ..accumulation.tape import refer_to
+from ..calls.call import Call
+from ..calls.effects import read_effects
+from ..calls.trees import map_leaves
 from ..shared.torch_internals import remove_function_mode, without_modes
 from .forward_pass import ForwardPass, Statement, Variable, list_tensors
 

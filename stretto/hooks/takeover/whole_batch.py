@@ -19,7 +19,7 @@ from ..data.random_streams import keeping_generators, list_generator_owners
 from ..frameworks.patching import replace
 from ..loss.check import LossCheck
 from ..loss.weighing import has_several_ranks
-from ..script.gradients import parameters_of
+from ..script.gradients.tiled import parameters_of
 from ..script.rank import Rank
 from ..shared.torch_internals import never_compiled, without_modes
 from .forward_pass import ForwardPass, list_tensors

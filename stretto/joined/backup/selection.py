@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from stretto.hooks.leader_messages import TrainingHistory
+from stretto.hooks.messages.leader import TrainingHistory
 from stretto.hooks.shared.checkpoints import is_checkpoint_name, list_checkpoints, list_whole, step_of
 
 

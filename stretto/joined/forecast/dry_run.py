@@ -21,8 +21,8 @@ from msgspec import structs
 from stretto.core.logging import logger
 from stretto.errors import ScriptFailed, StrettoError, UsageError
 from stretto.hooks.files.undo_log import ARCHIVE, walk_files
-from stretto.hooks.leader_messages import Answer, Briefing
-from stretto.hooks.messages import Resume
+from stretto.hooks.messages.leader import Answer, Briefing
+from stretto.hooks.messages.rounds import Resume
 from stretto.joined.forecast.gradient_timer import GradientTimer
 from stretto.joined.forecast.profile import DRY_RUN_MACHINES, ScriptProfile
 from stretto.joined.launch import Launch

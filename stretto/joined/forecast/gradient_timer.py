@@ -6,7 +6,7 @@ import time
 from itertools import accumulate
 from statistics import median_low
 
-from stretto.hooks.gradient_messages import Gradients, Proceed, WriteGradients
+from stretto.hooks.messages.gradients import Gradients, Proceed, WriteGradients
 from stretto.hooks.shared.tiles import Precision
 from stretto.joined.forecast.profile import GradientProfile
 from stretto.joined.machine.memory import SharedMemory

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from stretto.hooks.data_messages import DataState
-from stretto.hooks.messages import StepParts
+from stretto.hooks.messages.data import DataState
+from stretto.hooks.messages.rounds import StepParts
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.joined.protocol.divisions import Division, division_of, predict_division

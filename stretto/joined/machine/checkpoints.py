@@ -15,7 +15,7 @@ import msgspec
 
 from stretto.core.decoding import decode_json
 from stretto.core.logging import logger
-from stretto.hooks.leader_messages import OwnHistory, TrainingHistory
+from stretto.hooks.messages.leader import OwnHistory, TrainingHistory
 from stretto.hooks.shared.checkpoints import is_checkpoint_name, is_whole, list_checkpoints
 from stretto.hooks.shared.saved_files import locate, sample_digest
 from stretto.joined.files import output_folder

@@ -27,7 +27,7 @@ from stretto.launch.hosts.programs import program_path, terminal_environment
 from stretto.launch.hosts.run_folder import RUN_VARIABLE, THREADS_VARIABLE
 from stretto.launch.libraries import with_user_libraries
 
-_STARTUP: Final = Path(__file__).parents[2] / "hooks" / "script" / "startup"
+_STARTUP: Final = Path(__file__).parents[2] / "hooks" / "intercept" / "startup"
 _KILL_SECONDS: Final = 10.0
 _STDERR: Final = 2
 _CLEARING_OPTIONS: Final = ("-", "-i", "--ignore-environment")

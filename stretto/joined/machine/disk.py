@@ -16,7 +16,7 @@ from stretto.core.logging import logger
 from stretto.core.redaction import redact
 from stretto.core.user_messages import Detail, report
 from stretto.errors import DataError, UsageError
-from stretto.hooks.leader_messages import TrainingHistory
+from stretto.hooks.messages.leader import TrainingHistory
 from stretto.hooks.shared.checkpoints import list_whole, step_of
 from stretto.joined.launch import Launch
 from stretto.joined.machine.backup import FoundBackup, MachineBackup

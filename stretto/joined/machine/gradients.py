@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 import torch
 from torch import Tensor
 
-from stretto.hooks.gradient_messages import WriteGradients
+from stretto.hooks.messages.gradients import WriteGradients
 from stretto.hooks.shared.tiles import Precision, TileBucket, TileLayout, lay_out
 from stretto.joined.machine.library import Collectives
 from stretto.joined.machine.memory import SharedMemory

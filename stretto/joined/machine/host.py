@@ -15,8 +15,8 @@ from stretto.core.linux import free_memory
 from stretto.core.logging import logger
 from stretto.core.user_messages import CommonWarning, Detail, HostWarning, UserMessage, report
 from stretto.hooks.files.first_start import log_of_first_start
-from stretto.hooks.leader_messages import Briefing
-from stretto.hooks.messages import Buffer
+from stretto.hooks.messages.leader import Briefing
+from stretto.hooks.messages.rounds import Buffer
 from stretto.joined.launch import Launch
 from stretto.joined.machine import working_folder
 from stretto.joined.machine.command import names_machine

@@ -15,7 +15,7 @@ from torch import Tensor
 from stretto.core.allocator import discard_pages
 from stretto.core.linux import memory_file
 from stretto.core.storages import own_storage
-from stretto.hooks.messages import (
+from stretto.hooks.messages.rounds import (
     CHECKSUMS,
     EVALUATION,
     HAS_FALSE_PAST,

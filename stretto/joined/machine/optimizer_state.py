@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
-from stretto.hooks.messages import StateTensor
-from stretto.hooks.script.optimizer_transfer import SAVED_STEP
+from stretto.hooks.messages.rounds import StateTensor
+from stretto.hooks.script.optimizers.transfer import SAVED_STEP
 from stretto.joined.machine.disk_tensors import DiskTensors
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.ports import Script

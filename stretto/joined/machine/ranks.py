@@ -17,9 +17,9 @@ from typing import Final, TypeVar
 
 from stretto.errors import UsageError
 from stretto.hooks.encoding import decode, encode
-from stretto.hooks.gradient_messages import Gradients, Proceed
-from stretto.hooks.leader_messages import Answer, Interrupt, Question
-from stretto.hooks.messages import Arrival, Order, Proposal, Refuse, Resume
+from stretto.hooks.messages.gradients import Gradients, Proceed
+from stretto.hooks.messages.leader import Answer, Interrupt, Question
+from stretto.hooks.messages.rounds import Arrival, Order, Proposal, Refuse, Resume
 
 T = TypeVar("T", Arrival, Gradients)
 _PATIENCE: Final = 600.0

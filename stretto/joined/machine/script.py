@@ -19,9 +19,9 @@ from stretto.core.logging import logger
 from stretto.errors import UsageError
 from stretto.hooks.encoding import decode
 from stretto.hooks.files.new_files import NewFiles
-from stretto.hooks.gradient_messages import Gradients, Proceed, ReadGradients, WriteGradients
-from stretto.hooks.leader_messages import Answer, Briefing, Interrupt, Question, RecordPiece, TrainingHistory
-from stretto.hooks.messages import (
+from stretto.hooks.messages.gradients import Gradients, Proceed, ReadGradients, WriteGradients
+from stretto.hooks.messages.leader import Answer, Briefing, Interrupt, Question, RecordPiece, TrainingHistory
+from stretto.hooks.messages.rounds import (
     Add,
     Arrival,
     Buffer,

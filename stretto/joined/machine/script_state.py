@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from stretto.hooks.leader_messages import TrainingHistory
+from stretto.hooks.messages.leader import TrainingHistory
 from stretto.hooks.shared.checkpoints import list_whole
 from stretto.joined.machine import optimizer_state
 from stretto.joined.machine.checkpoints import Checkpoints, take_from

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from stretto.hooks.messages import Order, ReadState, StateTensor, WriteState
+from stretto.hooks.messages.rounds import Order, ReadState, StateTensor, WriteState
 from stretto.joined.protocol.layout import Slot
 
 

@@ -10,7 +10,7 @@ from typing import Final
 from stretto.core.user_messages import CommonWarning, report
 from stretto.errors import Disagreement, UsageError
 from stretto.hooks.data.choice import DIFFERENT_DATA_ADVICE
-from stretto.hooks.data_messages import Measure, Probe
+from stretto.hooks.messages.data import Measure, Probe
 from stretto.joined.protocol import events
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Participant, Status

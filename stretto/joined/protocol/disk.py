@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from stretto.hooks.leader_messages import TrainingHistory
-from stretto.hooks.messages import Buffer
+from stretto.hooks.messages.leader import TrainingHistory
+from stretto.hooks.messages.rounds import Buffer
 from stretto.joined.protocol.ports import Script
 from stretto.joined.protocol.record import Record
 from stretto.joined.protocol.run_state import RunConfig, RunState
@@ -26,7 +26,7 @@ class Saved(NamedTuple):
     Attributes:
         machine: the number that this machine had in it.
         is_complete: false if it lacks the history, or the optimizer state of an all-reduce.
-        history_step: see :class:`~stretto.hooks.leader_messages.Briefing`.
+        history_step: see :class:`~stretto.hooks.messages.leader.Briefing`.
     """
 
     config: RunConfig

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from msgspec import Struct
 
 from stretto.errors import Disagreement
-from stretto.hooks.data_messages import DataState
+from stretto.hooks.messages.data import DataState
 
 
 class Comparison(Struct, frozen=True):

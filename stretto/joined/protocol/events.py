@@ -10,9 +10,9 @@ from typing import Final, NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
-from stretto.hooks.data_messages import Probe
-from stretto.hooks.leader_messages import RETRY, STOP, Decision
-from stretto.hooks.messages import Rates
+from stretto.hooks.messages.data import Probe
+from stretto.hooks.messages.leader import RETRY, STOP, Decision
+from stretto.hooks.messages.rounds import Rates
 from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.ledger import Ledger

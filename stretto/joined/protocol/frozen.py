@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from stretto.core.decoding import decode_json
-from stretto.hooks.messages import FrozenTensor
+from stretto.hooks.messages.rounds import FrozenTensor
 
 _MAX_TENSORS: Final = 4096
 """More tensors get one checksum for all, since the run's record must fit into one message: 400 kB by default."""

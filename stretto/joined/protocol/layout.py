@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 
 from msgspec import Struct
 
-from stretto.hooks.messages import Arrival
+from stretto.hooks.messages.rounds import Arrival
 
 
 class Slot(Struct, frozen=True, array_like=True):

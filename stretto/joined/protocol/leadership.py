@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from stretto.hooks.leader_messages import ENDING, OFFSET, RETRY, STOP, Answer, Briefing, Decision, Question
+from stretto.hooks.messages.leader import ENDING, OFFSET, RETRY, STOP, Answer, Briefing, Decision, Question
 from stretto.joined.protocol import events
 from stretto.joined.protocol.attendance import find_awaited, is_active
 from stretto.joined.protocol.events import apply

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from stretto.hooks.data_messages import DataOrder, Reading, Shortfall
+from stretto.hooks.messages.data import DataOrder, Reading, Shortfall
 
 _KEPT_EPOCHS: Final = 16
 _KEPT_GAPS: Final = 16

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from stretto.core.user_messages import Detail, UserMessage
 from stretto.errors import Disagreement, NetworkError, ScriptFailed, StrettoError, UsageError
-from stretto.hooks.leader_messages import RETRY
+from stretto.hooks.messages.leader import RETRY
 from stretto.hooks.shared.reasons import Reason
 from stretto.joined.protocol import (
     agreement,

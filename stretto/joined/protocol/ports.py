@@ -6,9 +6,9 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from stretto.core.user_messages import UserMessage
-from stretto.hooks.gradient_messages import Gradients, Proceed, WriteGradients
-from stretto.hooks.leader_messages import Answer, Briefing, Question, RecordPiece, TrainingHistory
-from stretto.hooks.messages import Resume, StateTensor
+from stretto.hooks.messages.gradients import Gradients, Proceed, WriteGradients
+from stretto.hooks.messages.leader import Answer, Briefing, Question, RecordPiece, TrainingHistory
+from stretto.hooks.messages.rounds import Resume, StateTensor
 from stretto.hooks.shared.tiles import Precision, TileLayout
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunConfig

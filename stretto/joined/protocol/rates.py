@@ -10,7 +10,7 @@ import math
 from collections.abc import Collection
 from typing import Final
 
-from stretto.hooks.messages import Rates
+from stretto.hooks.messages.rounds import Rates
 from stretto.hooks.settings import Options
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Participant

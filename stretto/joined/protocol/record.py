@@ -8,7 +8,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 
-from stretto.hooks.leader_messages import MAX_RECORD_BYTES, RecordPiece
+from stretto.hooks.messages.leader import MAX_RECORD_BYTES, RecordPiece
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.ports import Group
 from stretto.joined.protocol.status import Status

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from stretto.hooks.leader_messages import ENDING, STOP, TrainingHistory, step_of_ending
+from stretto.hooks.messages.leader import ENDING, STOP, TrainingHistory, step_of_ending
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined.protocol import checks, events
 from stretto.joined.protocol.disk import Disk, Saved

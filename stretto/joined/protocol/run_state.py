@@ -6,9 +6,9 @@ from typing import Final
 
 from msgspec import Struct
 
-from stretto.hooks.data_messages import Probe
-from stretto.hooks.leader_messages import Decision
-from stretto.hooks.messages import Rates
+from stretto.hooks.messages.data import Probe
+from stretto.hooks.messages.leader import Decision
+from stretto.hooks.messages.rounds import Rates
 from stretto.hooks.settings import Options
 from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.layout import Slot

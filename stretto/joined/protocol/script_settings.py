@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from stretto.hooks.leader_messages import Briefing
+from stretto.hooks.messages.leader import Briefing
 from stretto.hooks.settings import Settings
 from stretto.joined.protocol.divisions import sync_mode_of
 from stretto.joined.protocol.run_state import RunConfig, RunState

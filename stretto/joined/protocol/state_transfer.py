@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
-from stretto.hooks.leader_messages import TrainingHistory
-from stretto.hooks.messages import StateTensor
+from stretto.hooks.messages.leader import TrainingHistory
+from stretto.hooks.messages.rounds import StateTensor
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined.protocol import events
 from stretto.joined.protocol.events import apply

@@ -8,10 +8,10 @@ from typing import Literal, TypeAlias
 
 from msgspec import Struct
 
-from stretto.hooks.data_messages import DataState
-from stretto.hooks.gradient_messages import Gradients, Overlap
-from stretto.hooks.leader_messages import Question
-from stretto.hooks.messages import Rates, StepParts, Work
+from stretto.hooks.messages.data import DataState
+from stretto.hooks.messages.gradients import Gradients, Overlap
+from stretto.hooks.messages.leader import Question
+from stretto.hooks.messages.rounds import Rates, StepParts, Work
 from stretto.hooks.shared.reasons import Reason
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunState
@@ -44,7 +44,7 @@ class Overhead(Struct, frozen=True, array_like=True):
 
 
 class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The arrivals of a machine's ranks, in one. See :class:`~stretto.hooks.messages.Arrival`.
+    """The arrivals of a machine's ranks, in one. See :class:`~stretto.hooks.messages.rounds.Arrival`.
 
     Attributes:
         steps: how many it has made since the last round.

@@ -12,7 +12,7 @@ from itertools import zip_longest
 
 from msgspec.structs import replace
 
-from stretto.hooks.messages import Resume
+from stretto.hooks.messages.rounds import Resume
 from stretto.joined.protocol.attendance import is_current
 from stretto.joined.protocol.disk import Disk
 from stretto.joined.protocol.divisions import division_of, sync_mode_of

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from stretto.hooks.data_messages import DataState
+from stretto.hooks.messages.data import DataState
 from stretto.hooks.shared.recipes import Recipe
 
 _LEAST_SAVED_SECONDS: Final = 60.0

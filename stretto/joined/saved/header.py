@@ -11,9 +11,9 @@ import msgspec
 from msgspec import Struct
 
 from stretto.core.decoding import decode_json
-from stretto.hooks.data_messages import Reading
-from stretto.hooks.leader_messages import CallbackFile, Decision, OwnHistory, RecordPiece, TrainingHistory
-from stretto.hooks.messages import Buffer, StateTensor
+from stretto.hooks.messages.data import Reading
+from stretto.hooks.messages.leader import CallbackFile, Decision, OwnHistory, RecordPiece, TrainingHistory
+from stretto.hooks.messages.rounds import Buffer, StateTensor
 from stretto.hooks.shared.assignments import Assignment
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined.protocol.divisions import division_of, sync_mode_of

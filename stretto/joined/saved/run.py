@@ -18,8 +18,8 @@ from stretto.checkpoint import checksum, flatten, unflatten
 from stretto.checkpoint.safetensors_file import DTYPE_CODES
 from stretto.checkpoint.tensor_file import read_tensors, write_tensors
 from stretto.errors import DataError, UsageError
-from stretto.hooks.messages import StateTensor
-from stretto.hooks.script.buffers import to_tensor
+from stretto.hooks.messages.rounds import StateTensor
+from stretto.hooks.script.model.buffers import to_tensor
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.saved.header import Header, decode_header, encode_header
 

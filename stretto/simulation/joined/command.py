@@ -10,9 +10,9 @@ from typing import Final, TypeAlias
 import numpy as np
 from msgspec.structs import replace
 
-from stretto.hooks.gradient_messages import Gradients, Proceed
-from stretto.hooks.leader_messages import Answer, Question
-from stretto.hooks.messages import Resume
+from stretto.hooks.messages.gradients import Gradients, Proceed
+from stretto.hooks.messages.leader import Answer, Question
+from stretto.hooks.messages.rounds import Resume
 from stretto.hooks.settings import Settings
 from stretto.hooks.step.controller import StepController
 from stretto.hooks.step.optimizer_calls import ParameterSet

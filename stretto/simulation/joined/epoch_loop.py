@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from stretto.hooks.data_messages import DataState, Reading
+from stretto.hooks.messages.data import DataState, Reading
 from stretto.hooks.step.values import EpochProgress
 from stretto.joined.protocol.status import Effort, Report
 from stretto.simulation.joined.command import START_SECONDS, Pauses, ToyCommand

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from stretto.core.user_messages import UserMessage
-from stretto.hooks.leader_messages import Briefing
+from stretto.hooks.messages.leader import Briefing
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunConfig

@@ -13,9 +13,9 @@ import torch
 from numpy.typing import NDArray
 
 from stretto.core import native
-from stretto.hooks.gradient_messages import Gradients, Proceed, WriteGradients
-from stretto.hooks.leader_messages import Answer, Briefing, Question, TrainingHistory
-from stretto.hooks.messages import Resume, StateTensor
+from stretto.hooks.messages.gradients import Gradients, Proceed, WriteGradients
+from stretto.hooks.messages.leader import Answer, Briefing, Question, TrainingHistory
+from stretto.hooks.messages.rounds import Resume, StateTensor
 from stretto.hooks.shared.rounding import TileCodec
 from stretto.hooks.shared.tiles import Precision, lay_out
 from stretto.joined.machine.life_cycle import LifeCycle

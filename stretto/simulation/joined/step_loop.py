@@ -15,9 +15,9 @@ from typing import Final
 
 import numpy as np
 
-from stretto.hooks.data_messages import DataState, Reading
-from stretto.hooks.gradient_messages import Overlap
-from stretto.hooks.messages import StepParts, Work
+from stretto.hooks.messages.data import DataState, Reading
+from stretto.hooks.messages.gradients import Overlap
+from stretto.hooks.messages.rounds import StepParts, Work
 from stretto.hooks.shared.assignments import StepAssignment
 from stretto.hooks.step.values import EpochProgress
 from stretto.joined.protocol.status import Report

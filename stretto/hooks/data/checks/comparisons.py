@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from torch.utils.data import DataLoader
 
-from ...data_messages import Probe
+from ...messages.data import Probe
 from ..digests import digest, length_of, split_digest
 from ..orders import Order
 from ..passes import DataProgress, Pass

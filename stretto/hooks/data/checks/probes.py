@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset, get_worker_info
 
-from ...data_messages import Measure
+from ...messages.data import Measure
 from ...shared.counters import read_counters
 from ..optional_numpy import HAS_NUMPY, np
 from ..random_streams import CommonState, RandomStreams

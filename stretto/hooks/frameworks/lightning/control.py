@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import torch
 
-from ...leader_messages import STOP
+from ...messages.leader import STOP
 from ..context import AdapterContext
 from ..patching import assigned, replaced
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
-from ...script.leader import Leader
+from ...script.link.leader import Leader
 from ..patching import assigned, replace
 
 FILE_LOGGERS: Final = {"CSVLogger", "TensorBoardLogger"}

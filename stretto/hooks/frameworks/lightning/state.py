@@ -10,8 +10,8 @@ from typing import Any, Final
 
 import torch
 
-from ...script.attributes import is_of_framework
-from ...script.callback_states import Callback
+from ...script.history.attributes import is_of_framework
+from ...script.history.callback_states import Callback
 from .loggers import FILE_LOGGERS
 
 MONITORS: Final = {"Checkpoint", "EarlyStopping"}
@@ -26,7 +26,7 @@ def is_one_of(callback: object, names: set[str]) -> bool:
 
 
 class LightningState:
-    """What Lightning remembers of a training. Implements :class:`~stretto.hooks.script.history.FrameworkState`."""
+    """What Lightning remembers of a training. Implements :class:`~...script.history.rank_history.FrameworkState`."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer

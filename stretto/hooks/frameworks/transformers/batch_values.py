@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from torch import Tensor
 
-from ...script.modules import fingerprint
+from ...script.model.modules import fingerprint
 
 
 def list_values(item: object) -> list[object]:

@@ -11,7 +11,7 @@ from numbers import Real
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-from ...script.attributes import is_of_framework
+from ...script.history.attributes import is_of_framework
 from ..context import AdapterContext
 from ..patching import assigned, replace, replaced
 

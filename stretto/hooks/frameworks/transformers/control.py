@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
-from ...leader_messages import STOP
+from ...messages.leader import STOP
 from ...shared.errors import RetryElsewhere
 from ..context import AdapterContext
 from ..patching import replaced

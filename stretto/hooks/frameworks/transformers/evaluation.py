@@ -21,7 +21,7 @@ from ...data.digests import digest, length_of, split_digest
 from ...data.lazy_batches import LazyBatch
 from ...data.lazy_loading import Deferral
 from ...encoding import Message, decode, encode
-from ...script.modules import fingerprint
+from ...script.model.modules import fingerprint
 from ...shared.devices import wait_for
 from ..context import AdapterContext
 from ..patching import assigned, replaced

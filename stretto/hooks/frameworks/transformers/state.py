@@ -11,8 +11,8 @@ from typing import Any, Final
 
 from torch import Tensor
 
-from ...script.attributes import is_of_framework
-from ...script.callback_states import Callback
+from ...script.history.attributes import is_of_framework
+from ...script.history.callback_states import Callback
 from .callbacks import is_own_callback
 
 _OF_STATE: Final = ("best_metric", "best_global_step")
@@ -20,7 +20,7 @@ _OF_TRAINER: Final = ("_total_loss_scalar", "_globalstep_last_logged", "_initial
 
 
 class TrainerState:
-    """What ``Trainer`` remembers of a training. Implements :class:`~stretto.hooks.script.history.FrameworkState`.
+    """What ``Trainer`` remembers of a training. Implements :class:`~...script.history.rank_history.FrameworkState`.
 
     Attributes:
         unlogged_loss: the sum of the losses since the last log. ``Trainer`` may keep its own in a local variable.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ...messages import Resume
+from ...messages.rounds import Resume
 from ...shared.assignments import Assignment, StepAssignment
 from ...shared.recipes import EPOCHS
 from ..values import OwnPart, Weighting

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from ...messages import Resume
+from ...messages.rounds import Resume
 from ...shared.assignments import Assignment, StepAssignment
 from ..values import OwnPart, Weighting
 

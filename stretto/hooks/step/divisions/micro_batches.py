@@ -6,7 +6,7 @@ machines compute the same micro-batch, as in a step that no adapter has planned,
 
 from __future__ import annotations
 
-from ...messages import Resume
+from ...messages.rounds import Resume
 from ...shared.assignments import Assignment, StepAssignment, assign_step
 from ...shared.recipes import BATCHES
 from ..values import OwnPart, Weighting

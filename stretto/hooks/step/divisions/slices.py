@@ -30,7 +30,7 @@ A plain loop needs both factors, because each of its backward passes is all-redu
 
 from __future__ import annotations
 
-from ...messages import Resume
+from ...messages.rounds import Resume
 from ...shared.assignments import Assignment, StepAssignment, assign_step
 from ...shared.recipes import SLICES
 from ..values import OwnPart, Weighting

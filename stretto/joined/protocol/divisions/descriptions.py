@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from stretto.hooks.data_messages import DataState
+from stretto.hooks.messages.data import DataState
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.status import Report
 

@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 from msgspec.structs import replace
 
 from stretto.errors import UsageError
-from stretto.hooks.messages import Resume
+from stretto.hooks.messages.rounds import Resume
 from stretto.hooks.shared.recipes import EPOCHS, Recipe
 from stretto.joined.protocol import agreement, data_checks, equal_inputs, events, ledger, rates
 from stretto.joined.protocol.attendance import find_final

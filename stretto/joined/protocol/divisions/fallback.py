@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from stretto.hooks.leader_messages import ENDING
+from stretto.hooks.messages.leader import ENDING
 from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.hooks.shared.recipes import EPOCHS, SLICES
 from stretto.joined.protocol import trade_offs

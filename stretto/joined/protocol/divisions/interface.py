@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
-from stretto.hooks.messages import Resume
+from stretto.hooks.messages.rounds import Resume
 from stretto.hooks.shared.recipes import Recipe
 from stretto.joined.protocol.divisions.descriptions import Introduction
 from stretto.joined.protocol.divisions.step_tally import StepTally

@@ -16,9 +16,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from stretto.hooks.data_messages import DataOrder
-from stretto.hooks.leader_messages import ENDING, OFFSET, step_of_ending
-from stretto.hooks.messages import Resume
+from stretto.hooks.messages.data import DataOrder
+from stretto.hooks.messages.leader import ENDING, OFFSET, step_of_ending
+from stretto.hooks.messages.rounds import Resume
 from stretto.hooks.shared.assignments import Assignment, assignment_at
 from stretto.hooks.shared.recipes import BATCHES, SLICES, Recipe
 from stretto.joined.protocol import data_checks, events, rates

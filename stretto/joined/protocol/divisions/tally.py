@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from stretto.hooks.data_messages import Reading
+from stretto.hooks.messages.data import Reading
 from stretto.joined.protocol.ledger import Ledger, Mark, Shard
 
 

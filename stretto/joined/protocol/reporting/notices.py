@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
 from stretto.core.user_messages import Detail, UserMessage
-from stretto.hooks.leader_messages import RETRY, Decision
+from stretto.hooks.messages.leader import RETRY, Decision
 from stretto.hooks.shared.reasons import Reason
 from stretto.joined.protocol import attendance, rates
 from stretto.joined.protocol.attendance import is_current

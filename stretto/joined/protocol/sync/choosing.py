@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from statistics import fmean, median
 from typing import Final
 
-from stretto.hooks.gradient_messages import Gradients
+from stretto.hooks.messages.gradients import Gradients
 from stretto.hooks.shared.tiles import BUCKETS, EXACT, Precision
 from stretto.joined.protocol.events import KEPT_TIMINGS
 from stretto.joined.protocol.sharing import Timing

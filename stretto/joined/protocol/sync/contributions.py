@@ -16,7 +16,7 @@ from itertools import combinations
 from statistics import median_low
 from typing import Final, NamedTuple, TypeAlias
 
-from stretto.hooks.gradient_messages import Gradients, Proceed
+from stretto.hooks.messages.gradients import Gradients, Proceed
 from stretto.joined.protocol.events import GradientsJudged
 from stretto.joined.protocol.sharing import AllReduceState, Suspicion
 

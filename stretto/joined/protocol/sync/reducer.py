@@ -9,7 +9,7 @@ from typing import Final
 from msgspec import structs
 
 from stretto.errors import Disagreement
-from stretto.hooks.gradient_messages import Gradients, Overlap, Proceed
+from stretto.hooks.messages.gradients import Gradients, Overlap, Proceed
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.hooks.shared.seeds import derive_seed

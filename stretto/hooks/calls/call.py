@@ -1,0 +1,159 @@
+"""One call of a module or of a function of PyTorch, and what its arguments tell about it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from itertools import count
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor, nn
+
+from ..accumulation.examples import is_plain
+from ..shared.devices import accelerator_in_use
+from ..shared.torch_internals import has_hooks
+from .outputs import list_sizes
+from .tracked import Tracked, slot_of
+from .trees import leaves, outline
+
+_OPERATORS: Final = ("add", "sub", "mul", "div", "truediv", "floordiv", "mod", "pow", "and", "or", "xor")
+_IN_PLACE: Final = {"__setitem__", *(f"__i{name}__" for name in _OPERATORS)}
+_OPTIONS: Final = (bool, type(None), type(...), torch.dtype, torch.device, torch.memory_format)
+_SELECTING: Final = ("__getitem__", "masked_select", "nonzero", "where")
+_ABOUT_SHAPE: Final = {
+    *("shape", "size", "numel", "nelement", "__len__"),
+    *(f"{kind}_like" for kind in ("empty", "zeros", "ones", "full", "rand", "randn")),
+}
+_ABOUT_KIND: Final = {
+    *("dim", "ndim", "ndimension", "dtype", "is_floating_point", "is_complex", "requires_grad", "__hash__"),
+    *("device", "get_device", "is_cpu", "is_cuda", "is_meta", "layout", "is_sparse", "is_nested"),
+    *(f"new_{kind}" for kind in ("empty", "zeros", "ones", "full", "tensor")),
+}
+_SHAPED_LIKE_OTHER: Final = {"view_as", "reshape_as", "expand_as"}
+LIKE_OTHER: Final = {"type_as", "to", *_SHAPED_LIKE_OTHER}
+
+_numbers = WeakKeyDictionary[nn.Module, int]()
+_next_number = count()
+
+
+def name_of(function: Any) -> str:
+    """Return the name of a function, or of the attribute that it gets."""
+    name = getattr(function, "__name__", "")
+    return getattr(function.__self__, "__name__", "grad") if name == "__get__" else name
+
+
+def ignores_values(name: str, args: Any, tracked: list[Tensor]) -> bool:
+    """Return whether a call takes only the shape, the type or the device of its tracked tensor."""
+    is_first = bool(args) and args[0] is tracked[0]
+    return len(tracked) == 1 and name in (_ABOUT_SHAPE | _ABOUT_KIND if is_first else LIKE_OTHER)
+
+
+def asks_for_shape(name: str) -> bool:
+    return name in _ABOUT_SHAPE or name in _SHAPED_LIKE_OTHER
+
+
+def selects_by_mask(name: str, args: Any) -> bool:
+    """Return whether the shape of a function's result may depend on the values of a mask."""
+    return name in _SELECTING and any(map(_is_mask, leaves(args)))
+
+
+def find_target(name: str, args: Any, kwargs: Any) -> Any:
+    """Return the argument that a function writes, if any."""
+    is_in_place = name in _IN_PLACE or (name.endswith("_") and not name.endswith("__"))
+    return args[0] if is_in_place and args else kwargs.get("out")
+
+
+def has_parameters(module: nn.Module) -> bool:
+    return next(nn.Module.parameters(module), None) is not None
+
+
+@contextmanager
+def same_modes(has_gradients: bool, autocast: Mapping[str, torch.dtype | None]) -> Iterator[None]:
+    """Inside, gradients and autocast are as they were for a :class:`Call`."""
+    with ExitStack() as modes:
+        modes.enter_context(torch.inference_mode(False))
+        modes.enter_context(torch.set_grad_enabled(has_gradients))
+        for kind, dtype in autocast.items():
+            if dtype is not None or torch.is_autocast_enabled(kind):
+                modes.enter_context(torch.autocast(kind, dtype, enabled=dtype is not None))
+        yield
+
+
+class Call:
+    """A call that has yet to be made. If it is that of a ``module``, ``function`` gets that first."""
+
+    def __init__(self, function: Callable[..., Any], args: Any, kwargs: Any, module: nn.Module | None = None) -> None:
+        self.function = function
+        self.module = module
+        self.name = name_of(function) if module is None else type(module).__name__
+        self.arguments = (args, kwargs)
+        self.leaves = list(leaves(self.arguments))
+        self.has_gradients = torch.is_grad_enabled()
+        kinds = ("cpu", accelerator_in_use() or "cpu")
+        self.autocast = {
+            kind: torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else None for kind in kinds
+        }
+
+    @property
+    def tracked(self) -> list[Tensor]:
+        return [x for x in self.leaves if type(x) is Tracked]
+
+    @property
+    def other_tensors(self) -> list[Tensor]:
+        return [x for x in self.leaves if isinstance(x, Tensor) and type(x) is not Tracked]
+
+    @property
+    def target(self) -> Any:
+        """The argument that it writes, if any."""
+        return find_target(self.name, *self.arguments) if self.module is None else None
+
+    def make(self) -> Any:
+        args, kwargs = self.arguments
+        return self.function(*args, **kwargs) if self.module is None else self.function(self.module, *args, **kwargs)
+
+    def find_signature(self) -> int:
+        """Return what it has in common with the same line of the script in other micro-batches."""
+        callee: object = self.function
+        if self.module is not None:  # A script may create its criterion anew for each batch.
+            number = _numbers.setdefault(self.module, next(_next_number)) if has_parameters(self.module) else None
+            callee = (type(self.module), number, self.module.training, sum(map(has_hooks, self.module.modules())))
+        return hash((callee, self.has_gradients, *self.autocast.items(), outline(self._describe, self.arguments)))
+
+    def _describe(self, x: Any) -> object:
+        if type(x) is Tracked:
+            return slot_of(x).key
+        if isinstance(x, Tensor):
+            return type(x), x.ndim, x.dtype, x.device, x.requires_grad, is_plain(x)
+        return x if isinstance(x, _OPTIONS) or (isinstance(x, str) and self.module is None) else type(x)
+
+    def find_sizes(self) -> list[int] | None:
+        """Return the numbers that may determine the shapes of its results; None if they are not all known."""
+        if selects_by_mask(self.name, self.arguments):
+            return None
+        parts = [self._list_sizes(x) for x in self.leaves]
+        return None if None in parts else [size for part in parts for size in part or ()]
+
+    def _list_sizes(self, x: Any) -> list[int] | None:
+        if type(x) is Tracked:
+            shape = slot_of(x).shape
+            return None if shape is None else list_sizes(shape)
+        if isinstance(x, Tensor):
+            return None if x.is_nested else list_sizes(x.shape)
+        if isinstance(x, slice):
+            return [int(bound or 0) for bound in (x.start, x.stop, x.step)]
+        if isinstance(x, (*_OPTIONS, float)) or (isinstance(x, str) and self.module is None):
+            return []
+        return [x] if isinstance(x, int) else None
+
+    def sum_up_inputs(self) -> list[Any]:
+        """Return a number for each argument that the script has made. Tensors stay on their device."""
+        tensors = [x for x in self.other_tensors if is_plain(x) and not x.is_complex()]
+        numbers = [abs(x) for x in self.leaves if type(x) in (int, float) and math.isfinite(x)]
+        return [*numbers, *(x.detach().float().nan_to_num(0, 0, 0).norm() for x in tensors)]
+
+
+def _is_mask(x: object) -> bool:
+    return slot_of(x).is_mask if type(x) is Tracked else isinstance(x, Tensor) and x.dtype == torch.bool

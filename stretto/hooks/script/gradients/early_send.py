@@ -1,0 +1,139 @@
+"""Sends finished buckets of gradients while the backward pass computes the others.
+
+That is only a head start. The ordinary offer and all its checks follow, and the early sum counts only if no machine's
+gradients have changed since it has sent them.
+
+A GPU runs far behind the script that queues its kernels. So an event marks where the queue has finished a bucket, and a
+side stream encodes and copies the bucket after that event.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from torch import Tensor
+
+from ...messages.gradients import Gradients, Overlap, WriteGradients
+from ...messages.rounds import Order
+from ...shared.devices import SideStreams, wait_for
+from ...shared.torch_internals import count_writes
+from ..link.connection import MachineConnection
+from ..timing import WorkClock
+from .tiled import TiledGradients
+
+_PATIENCE_SECONDS: Final = 30.0
+"""The machine process takes a rank for hung if one bucket takes twice as long."""
+
+
+class EarlySend:
+    """A thread has the connection from the start of one backward pass until :meth:`join`.
+
+    Args:
+        find_weight: returns the factor on the gradients. It may read the scale of a ``GradScaler`` from the device.
+    """
+
+    def __init__(
+        self, connection: MachineConnection, tiled: TiledGradients, offer: Gradients, find_weight: Callable[[], float]
+    ) -> None:
+        self._connection = connection
+        self._tiled = tiled
+        self._find_weight = find_weight
+        self._weight: float | None = None
+        self._has_samples = offer.fraction > 0
+        self._begun = math.inf
+        self._overlap = Overlap(0.0, 0.0)
+        self._has_failed = False
+        self._sent: dict[int, list[int]] = {}
+        """By bucket, the checksums of what was encoded."""
+        self._kinds: list[tuple[bool, bool]] = []
+        self._devices = {p.device for p in tiled.parameters if not p.is_cpu}
+        self._streams = SideStreams(self._devices)
+        self._events: dict[int, list[Any]] = {}
+        self._missing = [set(map(id, tiled.parameters_in(bucket))) for bucket in range(len(tiled.tiles))]
+        self._is_ready = [threading.Event() for _ in tiled.tiles]
+        # The first bucket travels last. It tells which parameters have a gradient, so it waits for the whole pass.
+        self._hooks = [
+            p.register_post_accumulate_grad_hook(partial(self._on_gradient, bucket))
+            for bucket in range(1, len(tiled.tiles))
+            for p in tiled.parameters_in(bucket)
+        ]
+        self._thread = threading.Thread(
+            target=connection.offer, args=(offer, self._write), name="stretto gradients", daemon=True
+        )
+        self._thread.start()
+
+    def _on_gradient(self, bucket: int, p: Tensor) -> None:
+        self._missing[bucket].discard(id(p))
+        if not self._missing[bucket]:
+            self._finish(bucket)
+
+    def _finish(self, bucket: int) -> None:
+        if not self._is_ready[bucket].is_set():
+            self._events[bucket] = self._streams.record_events()
+            self._is_ready[bucket].set()
+
+    def _write(self, order: Order, memory: Tensor) -> None:
+        assert isinstance(order, WriteGradients)
+        self._has_failed = self._has_failed or not self._is_ready[order.bucket].wait(_PATIENCE_SECONDS)
+        if self._has_failed:
+            return
+        try:
+            with self._streams.after(self._events[order.bucket]):
+                # DDP copies its own buckets back into the gradients, which changes nothing with one rank.
+                self._has_failed = not (self._try_to_write(order, memory) or self._try_to_write(order, memory))
+        except Exception:  # Memory may be short beside the activations. Any other error recurs in the ordinary send.
+            self._has_failed = True
+        self._begun = min(self._begun, time.monotonic())
+
+    def _try_to_write(self, order: WriteGradients, memory: Tensor) -> bool:
+        """Return whether the script has left the gradients alone meanwhile."""
+        if self._weight is None:
+            self._weight = self._find_weight()
+        before = _count_writes(self._tiled, order.bucket)
+        if order.bucket == 0:
+            self._kinds = self._tiled.kinds
+        self._sent[order.bucket] = self._tiled.write_with_checksums(
+            memory, order, self._weight, has_samples=self._has_samples
+        )
+        return before == _count_writes(self._tiled, order.bucket)
+
+    def join(self, clock: WorkClock) -> None:
+        """The backward pass has ended."""
+        try:
+            for bucket in range(len(self._is_ready)):
+                self._finish(bucket)
+            for hook in self._hooks:
+                hook.remove()
+            for device in self._devices:
+                wait_for(device)  # Its time belongs to the step.
+            ended = time.monotonic()
+            with clock.stopped():
+                self._thread.join()
+        except BaseException:
+            self._connection.hang_up()
+            raise
+        self._overlap = Overlap(hidden=max(0.0, ended - self._begun), waited=time.monotonic() - ended)
+
+    @property
+    def was_ordered(self) -> bool:
+        """False if the other machines have not been ready for it."""
+        return bool(self._sent) or self._has_failed
+
+    def confirm(self, final: TiledGradients, weight: float) -> Overlap | None:
+        """Return the times if exactly these gradients were sent, with this weight."""
+        is_whole = len(self._sent) == len(self._is_ready) and not self._has_failed
+        if not is_whole or weight != self._weight or [*map(id, final.parameters)] != [*map(id, self._tiled.parameters)]:
+            return None
+        sent = [checksum for checksums in self._sent.values() for checksum in checksums]
+        are_equal = self._kinds == final.kinds and sent == final.checksum_buckets(self._sent)
+        return self._overlap if are_equal else None
+
+
+def _count_writes(tiled: TiledGradients, bucket: int) -> list[object]:
+    gradients = [p.grad for p in tiled.parameters_in(bucket)]
+    return [None if x is None else (id(x), count_writes(x)) for x in gradients]

@@ -1,0 +1,278 @@
+"""Does to a rank's gradients what the controller of its step decides."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from ctypes import CDLL
+from statistics import median_high
+from typing import Any, Final
+from zlib import crc32
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from ...data import RankData
+from ...messages.gradients import Overlap, Proceed, ReadGradients, ScalerState, WriteGradients
+from ...messages.rounds import Order
+from ...shared.reasons import Cause, because
+from ...shared.torch_internals import count_ranks, has_addresses, has_process_group, local_tensor, multiply_all
+from ...shared.unrecorded import unrecorded
+from ...step.values import Contribution
+from ..link.connection import MachineConnection
+from ..optimizers.momentum import orthogonalizes
+from ..timing import WorkClock
+from .early_send import EarlySend
+from .overflows import Overflows
+from .tiled import TiledGradients, parameters_of
+
+_FIRST_PAUSE: Final = 2
+"""So many all-reduces are not overlapped: the first steps may compile, and they show what the link takes."""
+_RECENT_STEPS: Final = 8
+_SMALLEST_SCALE: Final = 2.0**-100
+"""The scale of a training that keeps overflowing sinks to 0."""
+
+
+def _find_scale(scaler: ScalerState | None) -> float:
+    return 1.0 if scaler is None else max(scaler.scale, _SMALLEST_SCALE)
+
+
+def load_kernels(path: str) -> CDLL | None:
+    """The script's Python may have another C library. PyTorch then computes the same bits, more slowly."""
+    try:
+        return CDLL(path) if path else None
+    except OSError:
+        return None
+
+
+class GradientExchange:
+    """A rank's side of the all-reduce: it offers the gradients, and puts the result in their place."""
+
+    def __init__(
+        self,
+        data: RankData,
+        optimizers: Iterable[Optimizer],
+        overflows: Overflows,
+        clock: WorkClock,
+        connect: Callable[[], MachineConnection],
+        kernels: CDLL | None,
+    ) -> None:
+        self._kernels = kernels
+        self._data = data
+        self._controller = data.controller
+        self._optimizers = optimizers
+        self._overflows = overflows
+        self._clock = clock
+        self._connect = connect
+        self._reduced: set[int] | None = None
+        """The ``id`` of each parameter whose gradient was in an all-reduce; None before the first one."""
+        self._early: EarlySend | None = None
+        self.is_sending = False
+        self._seed: int | None = None
+        self._pause = self._pause_left = _FIRST_PAUSE
+        self._turns: dict[int, int] = {}
+        """The all-reduces of each recent step."""
+        self._lap_seconds = 0.0
+        self._lap_begun = clock.now()
+        self._withheld: list[tuple[Tensor, Tensor | None]] = []
+        self.compute_whole_batch: Callable[[], bool] = lambda: False
+
+    @property
+    def has_gradients(self) -> bool:
+        """Whether there are gradients to all-reduce.
+
+        Equal on all ranks, although a rank may have no shard with a gradient.
+        """
+        return any(p.grad is not None or has_process_group() for p in parameters_of(self._optimizers))
+
+    @property
+    def seed(self) -> int | None:
+        """Equal on all machines, and new after each all-reduce; None while each machine has its own gradients."""
+        return self._seed if self._controller.all_reduce.is_enabled else None
+
+    def begin_backward(self) -> None:
+        """Send early, if this pass is likely the last. Several ranks would yet average their gradients among them."""
+        if self._pause_left or self._early is not None or count_ranks() > 1:
+            return
+        if (contribution := self._controller.work.foresee_contribution()) is None:
+            return
+        tiled = TiledGradients(self._optimizers, self._kernels)
+        if len(tiled.tiles) > 1 and all(p.is_leaf and has_addresses(p.device) for p in tiled.parameters):
+            offer = contribution.to_message(
+                norm=0.0,
+                tiles=(tiled.tiles,),
+                is_double=tiled.is_double,
+                orthogonalizes=any(map(orthogonalizes, self._optimizers)),
+                positions=tiled.positions,
+                seconds=max(self._lap_seconds, self._clock.now() - self._lap_begun),
+                is_early=True,
+            )
+            self._early = EarlySend(
+                self._connect(), tiled, offer, lambda: contribution.weight / _find_scale(self._overflows.describe())
+            )
+            self.is_sending = True
+
+    def end_backward(self) -> None:
+        if self._early is not None and self.is_sending:
+            try:
+                self._early.join(self._clock)
+            finally:
+                self.is_sending = False
+
+    def _confirm_early(self, tiled: TiledGradients, weight: float) -> Overlap | None:
+        """A script that changes its gradients later makes them travel twice, so it is tried ever more rarely."""
+        early = self._early
+        self._early = None
+        self._pause_left = max(0, self._pause_left - 1) if len(tiled.tiles) > 1 else self._pause
+        if early is None or not early.was_ordered:
+            return None
+        if (overlap := early.confirm(tiled, weight)) is None:
+            self._pause = self._pause_left = 4 * self._pause
+        return overlap
+
+    @unrecorded
+    def complete(
+        self,
+        loss: Tensor | float = 0.0,
+        compute: Callable[[Sequence[int]], Tensor] | None = None,
+        inputs: tuple[float, ...] = (),
+    ) -> Tensor | float:
+        """Turn the accumulated gradients into those that the optimizer applies, and return the loss of the step.
+
+        Args:
+            loss: the sum of this rank's scaled losses.
+            compute: computes further micro-batches, and returns the sum of their losses.
+            inputs: see :class:`~stretto.hooks.messages.gradients.Gradients`.
+        """
+        controller = self._controller
+        if not controller.all_reduce.is_needed:
+            factor = controller.finish_locally()
+            self._multiply(factor)
+            return loss * factor
+        is_sliced = self._data.slices.latest is not None
+        can_recompute = is_sliced if controller.work.plan is None else compute is not None and not is_sliced
+        while True:
+            with controller.interruptible():
+                contribution = controller.contribute(can_recompute=can_recompute)
+                answer = self._all_reduce(contribution, float(loss), inputs)
+                self._multiply(controller.on_reduced(contribution, answer))
+            if not answer.recompute:
+                return answer.loss if answer.is_reduced else loss * contribution.mean_factor
+            if compute is not None:
+                loss = loss + compute(answer.recompute)
+            elif self.compute_whole_batch():
+                controller.work.take_whole_batch()
+
+    def _all_reduce(self, contribution: Contribution, loss: float, inputs: tuple[float, ...]) -> Proceed:
+        connection = self._connect()
+        tiled = TiledGradients(self._optimizers, self._kernels)
+        scaler = self._overflows.describe()
+        scale = _find_scale(scaler)
+
+        def obey(order: Order, memory: Tensor) -> None:
+            if isinstance(order, WriteGradients):
+                tiled.write(memory, order, contribution.weight / scale, has_samples=contribution.fraction > 0)
+            else:
+                assert isinstance(order, ReadGradients)
+                tiled.read(memory, order)
+
+        with torch.no_grad(), self._clock.stopped():
+            offer = contribution.to_message(
+                rank=connection.rank,
+                ranks=connection.ranks,
+                turns=self._count_turns(contribution),
+                tiles=(tiled.tiles,),
+                is_double=tiled.is_double,
+                orthogonalizes=any(map(orthogonalizes, self._optimizers)),
+                positions=tiled.positions,
+                norm=self._measure_norm(tiled) / scale,
+                scaler=scaler,
+                overlap=self._confirm_early(tiled, contribution.weight / scale),
+                loss=loss * contribution.weight if contribution.weight else 0.0,
+                deviation=self._controller.training.deviation,
+                inputs=inputs,
+                seed=self._data.streams.seed_of_script,
+                **self._describe_slice(),
+                seconds=self._end_lap(),
+                origin=self._find_origin(tiled),
+                content=tiled.digest_gradients() if connection.ranks > 1 else 0,
+            )
+            answer = connection.offer(offer, obey)
+        self._lap_begun = self._clock.now()
+        self._seed = answer.seed
+        if answer.scaler is not None and answer.scaler != scaler:
+            has_moved_scheduler = self._overflows.adopt(answer.scaler)
+            if has_moved_scheduler:
+                self._controller.orders.use_own_rates()
+        if not answer.recompute:
+            self._reduced = (self._reduced or set()) | {id(p) for p in tiled.parameters if p.grad is not None}
+        return answer
+
+    def _describe_slice(self) -> dict[str, Any]:
+        if not self._controller.division.cuts_batches:
+            return {}
+        work = self._controller.work
+        groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
+        sliced = self._data.slices.latest if work.plan is None else work.sliced
+        return {
+            "is_whole": work.has_whole_batch or sliced is None,
+            "rates": tuple(float(group.get("lr") or 0) for group in groups),
+            "factors": work.factors,
+        }
+
+    def _count_turns(self, contribution: Contribution) -> int:
+        """Return the usual number. A single step may have many backward passes, as for a Fisher matrix."""
+        self._turns[contribution.global_step] = contribution.turn + 1
+        if len(self._turns) > _RECENT_STEPS:
+            del self._turns[next(iter(self._turns))]
+        return median_high(self._turns.values())
+
+    def _end_lap(self) -> float:
+        self._lap_seconds = self._clock.lap()
+        return self._lap_seconds
+
+    def _measure_norm(self, tiled: TiledGradients) -> float:
+        """A rare reward gives a large gradient that no other machine could confirm. There, only NaN is suspect."""
+        return tiled.measure_norm() * (0.0 if self._controller.training.recipe.generates else 1.0)
+
+    def _find_origin(self, tiled: TiledGradients) -> tuple[float, ...]:
+        return (crc32(self._data.recipe.shape.encode()), *tiled.sketch_weights()) if self._reduced is None else ()
+
+    @torch.no_grad()
+    def _multiply(self, factor: float) -> None:
+        if factor != 1:
+            multiply_all([local_tensor(p.grad) for p in parameters_of(self._optimizers) if p.grad is not None], factor)
+
+    def check(self, optimizer: Optimizer) -> None:
+        """After a step, check that the optimizer has used only gradients that the all-reduce reaches."""
+        if not self._controller.all_reduce.is_enabled:
+            return
+        used = {id(p) for p in parameters_of([optimizer]) if p.grad is not None}
+        # Opacus replaces .grad by what it makes of the gradients of single samples.
+        has_sample_gradients = any(hasattr(p, "grad_sample") for p in parameters_of([optimizer]))
+        if has_sample_gradients or not used.issubset(self._reduced or ()):
+            self._controller.all_reduce.give_up(type(optimizer).__name__)
+        elif used and self._controller.all_reduce.is_owed:
+            self._controller.training.note_deviation(
+                because(Cause.UNREDUCED_STEP, self._controller.counter.current_step)
+            )
+
+    def check_clipping(self, parameters: list[Tensor]) -> None:
+        """Check that the norm by which the script clips covers only gradients that the all-reduce reaches."""
+        used = {id(p) for p in parameters if p.grad is not None}
+        if self._controller.all_reduce.is_needed and not used <= set(map(id, parameters_of(self._optimizers))):
+            self._controller.training.note_deviation(because(Cause.CLIPS_UNTRAINED))
+
+    def withhold(self, optimizer: Optimizer) -> None:
+        """Hide an optimizer's gradients until :meth:`give_back`.
+
+        Without gradients, an optimizer changes neither the weights nor its state.
+        """
+        for p in parameters_of([optimizer]):
+            self._withheld.append((p, p.grad))
+            p.grad = None
+
+    def give_back(self) -> None:
+        while self._withheld:
+            p, gradient = self._withheld.pop()
+            p.grad = gradient

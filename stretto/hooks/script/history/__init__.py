@@ -1,0 +1,1 @@
+"""What a script remembers of its training, which a restarted one gets from the leader."""

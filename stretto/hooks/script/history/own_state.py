@@ -1,0 +1,271 @@
+"""The part of a history that no framework keeps: rates, schedulers, and the attributes and files of callbacks.
+
+The leader describes it at a sync point, which is either in an optimizer step or before an evaluation or a save.
+A script that catches up takes it at the same place, so that no scheduler or callback runs twice or not at all.
+
+With divided epochs, a restarted script never comes to that place. It asks for the run's past when it has caught up in
+its shard, and takes what does not depend on its count of steps.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from pathlib import Path
+from typing import Any, Final, Protocol
+
+from ...data.shuffle_state import ShuffleState
+from ...messages.leader import OwnHistory, TrainingHistory
+from ...shared.logging import logger
+from ...shared.reasons import Cause, because
+from ...step.controller import StepController
+from .callback_files import CallbackFiles
+from .callback_states import Callback, CallbackStates
+from .schedule_states import RATES, ScheduleStates
+
+_MAX_NAMES: Final = 3
+_STATE_ADVICE: Final = "Keep such state as numbers in a callback or an LRScheduler, and weights in a file"
+_EPOCHS_ADVICE: Final = "Such state is copied in full only with --divide steps"
+_CHECKPOINT_ADVICE: Final = "Let the callback save its state in checkpoints, or let the script load no checkpoint"
+_FILE_ADVICE: Final = "Save such files in a folder, and name that with --output"
+
+
+class OwnObjects(Protocol):
+    """What a script has given to its framework.
+
+    Attributes:
+        roots: the folders in which its callbacks are expected to save files, the innermost first.
+        folders: in which the framework saves checkpoints.
+    """
+
+    @property
+    def callbacks(self) -> Sequence[Callback]: ...
+
+    @property
+    def schedulers(self) -> Sequence[object]: ...
+
+    @property
+    def roots(self) -> Sequence[str]: ...
+
+    @property
+    def folders(self) -> Sequence[str]: ...
+
+
+class OwnState:
+    """``wait_for_files`` waits for the machine process. ``output`` is the folder of ``--output``, if any.
+
+    Attributes:
+        has_repeated: whether the script has been in a part of its shard that the run had trained.
+        awaits_past: whether it has caught up in its shard, and asks for the run's past at its next sync point.
+    """
+
+    def __init__(
+        self,
+        controller: StepController,
+        schedules: ScheduleStates,
+        wait_for_files: Callable[[], None],
+        output: str,
+        *,
+        shuffle: ShuffleState | None = None,
+        is_restarted: bool = False,
+    ) -> None:
+        self._shuffle = shuffle
+        self._controller = controller
+        self._schedules = schedules
+        self._output = output
+        self._wait_for_files = wait_for_files
+        self._files = CallbackFiles(controller.training.machine, wait_for_files)
+        self._callbacks = CallbackStates()
+        self._objects: OwnObjects | None = None
+        self._is_set_up = False
+        self._received: tuple[int, OwnHistory] | None = None
+        self._has_past = False
+        self._may_ask = is_restarted
+        self.has_repeated = False
+        self.awaits_past = False
+        self._told: set[str] = set()
+
+    @contextmanager
+    def following(self, objects: OwnObjects) -> Iterator[None]:
+        self._objects = objects
+        self._is_set_up = False
+        try:
+            yield
+        finally:
+            # It is there when the next training begins.
+            self._has_past |= self._controller.orders.may_save and not self.lacks_past
+            self._objects = None
+            self._callbacks = CallbackStates()
+
+    @property
+    def _roots(self) -> tuple[str, ...]:
+        """No other machine may write to the working folder, which has the script."""
+        roots = map(os.path.abspath, [*self._objects.roots, self._output] if self._objects is not None else ())
+        return tuple("" if Path.cwd().is_relative_to(os.path.realpath(root)) else root for root in roots)
+
+    # This script's state
+
+    def watch_early(self, callbacks: Sequence[Callback]) -> None:
+        """A checkpoint is about to change these."""
+        self._callbacks.watch(callbacks, ())
+
+    def end_setup(self) -> None:
+        """The training makes a step or evaluates. What each script has done before that is not copied."""
+        if self._objects is not None and not self._is_set_up:
+            self._is_set_up = True
+            self._watch()
+            self._callbacks.end_setup(self._roots)
+
+    def _watch(self) -> None:
+        if self._objects is not None:
+            self._callbacks.watch(self._objects.callbacks, self._roots)
+            for scheduler in self._objects.schedulers:
+                self._schedules.add_scheduler(scheduler, is_new=False)
+
+    def running_callback(self) -> AbstractContextManager[None]:
+        if self._objects is None or not self._is_set_up:
+            return nullcontext()
+        return self._files.recording(counts=self._controller.orders.may_save and not self.lacks_past)
+
+    def describe(self, *, is_in_step: bool) -> OwnHistory:
+        return OwnHistory(
+            is_in_step=is_in_step,
+            callbacks=self.describe_callbacks(),
+            schedules=json.dumps(self._schedules.describe()),
+            roots=self._roots,
+            files=() if self._objects is None else self._files.describe(self._roots, self._objects.folders),
+            shuffle="" if self._shuffle is None else self._shuffle.describe(),
+        )
+
+    def describe_callbacks(self) -> str:
+        self._watch()
+        return json.dumps(self._callbacks.describe(self._roots))
+
+    # The leader's state
+
+    def receive(self, history: TrainingHistory) -> None:
+        self._received = None if history.own is None else (history.global_step, history.own)
+        self._files.protect(history.own.files if history.own else (), self._roots)
+
+    @property
+    def lacks_past(self) -> bool:
+        """Whether the script has restarted, counts its own steps, and has yet to ask for the run's past."""
+        return self._may_ask and not self._controller.division.is_in_lockstep
+
+    @property
+    def is_incomplete(self) -> bool:
+        """Whether the user was told that the script lacks some of the leader's state."""
+        return bool(self._told)
+
+    def after_step(self, *, is_repeating: bool = False) -> None:
+        self.end_setup()
+        self._schedules.on_step()
+        if not self._controller.counter.is_step_complete:
+            return
+        self.adopt_if_due(is_in_step=True)
+        if self._objects is not None and not self._controller.division.is_in_lockstep:
+            self._schedules.watch_rates()
+        if self.lacks_past:
+            self._callbacks.watch_step(self._roots)
+            self.has_repeated |= is_repeating
+            if self._controller.syncs.has_synced and not is_repeating:
+                self._ask_for_past()
+
+    def _ask_for_past(self) -> None:
+        if self._objects is None and not self._schedules.list_following_metrics():
+            self._may_ask = False
+        else:
+            self.awaits_past = True
+            self._controller.syncs.request_sync()
+
+    def after_sync(self, *, is_in_step: bool, has_checkpoint: bool) -> None:
+        if not self.awaits_past:
+            self.adopt_if_due(is_in_step=is_in_step)
+            return
+        self.awaits_past = self._may_ask = False
+        if self._received is not None:
+            self._adopt_at_other_step(self._received[1])
+        self.check_restart(has_checkpoint=has_checkpoint)
+
+    def _adopt_at_other_step(self, history: OwnHistory) -> None:
+        self._received = None
+        self._has_past = True
+        callbacks = json.loads(history.callbacks)
+        lacking = self._callbacks.adopt_at_other_step(callbacks, self._roots)
+        lacking += self._schedules.adopt_at_other_step(json.loads(history.schedules))
+        may_set_rates = any(one["changed"] for one in callbacks.values())  # (or else the rates follow the steps)
+        self._report([name for name in lacking if name != RATES or may_set_rates], _EPOCHS_ADVICE)
+        self._files.expect(history.files, self._roots)
+        self.check_files()  # (not every evaluation has a sync point)
+
+    def before_save(self) -> None:
+        """The callbacks may read or delete their earlier files next."""
+        self.adopt_if_due(is_in_step=False)
+        if self._files.are_awaited:
+            self._wait_for_files()
+            self._files.keep_arrived()
+
+    def check_files(self, *, has_ended: bool = False) -> None:
+        """Wait for the leader's files, and name those that have not come."""
+        if self._files.are_awaited:
+            self._wait_for_files()
+        self._report(self._files.find_lacking(accepts_later=not has_ended), _FILE_ADVICE)
+
+    def adopt_if_due(self, *, is_in_step: bool) -> None:
+        if self._received is None:
+            return
+        step, history = self._received
+        here = self._controller.counter.global_step, not is_in_step
+        there = step, not history.is_in_step
+        if here < there:
+            return
+        self._received = None
+        self._has_past = True
+        self.adopt_callbacks(history.callbacks)
+        self._adopt_schedules(json.loads(history.schedules), is_late=here > there)
+        self._files.expect(history.files, self._roots)
+        if here > there:
+            self._controller.training.note_deviation(because(Cause.LACKS_STATE, f"the exact state of step {step:,}"))
+        elif self._shuffle is not None:
+            self._shuffle.adopt(history.shuffle)
+
+    def adopt_callbacks(self, leading: str) -> None:
+        self._watch()
+        self._report(self._callbacks.adopt(json.loads(leading), self._roots), _STATE_ADVICE)
+
+    def _adopt_schedules(self, leading: dict[str, Any], *, is_late: bool) -> None:
+        if is_late and self._schedules.is_ahead_of(leading):
+            return
+        lacking = self._schedules.adopt(leading)
+        are_rates_explained = is_late or self._objects is not None  # (a callback may have set them)
+        self._report([name for name in lacking if name != RATES or not are_rates_explained], _STATE_ADVICE)
+
+    def check_restart(self, *, has_checkpoint: bool) -> None:
+        """Name what a restarted script lacks if no history comes, as when its own checkpoint is later."""
+        controller = self._controller
+        if (
+            self._has_past
+            or self.lacks_past
+            or self._received is not None
+            or not (controller.syncs.has_synced and controller.orders.may_save)
+        ):
+            return
+        if controller.division.is_in_lockstep and not has_checkpoint:
+            return
+        lacking = self._callbacks.list_changed(self._roots, has_checkpoint=has_checkpoint)
+        if not has_checkpoint:
+            lacking += self._schedules.list_following_metrics()
+        self._report(lacking, _CHECKPOINT_ADVICE if controller.division.is_in_lockstep else _EPOCHS_ADVICE)
+
+    def _report(self, lacking: Sequence[str], advice: str) -> None:
+        if not (new := sorted(set(lacking) - self._told)):
+            return
+        self._told.update(new)
+        names = ", ".join(new[:_MAX_NAMES]) + (f" and {len(new) - _MAX_NAMES:,} more" if new[_MAX_NAMES:] else "")
+        self._controller.training.note_deviation(because(Cause.LACKS_STATE, names))
+        logger.warning(
+            f"the script of machine {self._controller.training.machine} trains on, but could not get {names} from the "
+            f"leader. Its result may ignore the earlier steps, as in its choice of the best model. {advice}"
+        )

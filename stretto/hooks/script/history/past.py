@@ -1,0 +1,49 @@
+"""What a rank tells ``hooks/past``, and asks of it."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+
+from ...messages.leader import RecordPiece
+
+
+class Past:
+    """This one records nothing. See :class:`stretto.hooks.past.loop.LoopPast`."""
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether a restarted script knows all that it would know without its restart."""
+        return False
+
+    def checks(self, path: Path) -> bool:
+        """Return whether a file will be compared with the model that the run has saved there."""
+        return False
+
+    def rebuilds(self, path: Path) -> bool:
+        """Return whether the replay gives a file the text that it had in the run."""
+        return False
+
+    def count_recorded_passes(self) -> int:
+        """Return the backward passes that a replaying script should make in this step."""
+        return 0
+
+    def before_update_ends(self) -> None:
+        """Call it after an optimizer's step, before any sync point."""
+
+    def after_update(self) -> None:
+        """Call it after that sync point."""
+
+    def on_epoch_end(self) -> None:
+        """Call it after the sync point that ends an epoch."""
+
+    def syncing(self) -> AbstractContextManager[None]:
+        """Surround each sync point with it."""
+        return nullcontext()
+
+    def pack(self) -> RecordPiece | None:
+        """Return what was recorded since the last call."""
+        return None
+
+    def receive(self, pieces: tuple[RecordPiece, ...], rank: int) -> None:
+        """Take the next pieces to replay."""

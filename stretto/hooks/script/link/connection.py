@@ -1,0 +1,185 @@
+"""The connection of a rank to its machine process."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import socket
+import time
+from collections.abc import Callable
+from multiprocessing.connection import Connection
+from typing import Any, Final, TypeAlias
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from ...encoding import Message, decode, encode
+from ...messages.gradients import Gradients, Proceed
+from ...messages.leader import Answer, Briefing, Interrupt, Question, TrainingHistory
+from ...messages.rounds import (
+    CHECKSUMS,
+    EVALUATION,
+    HAS_FALSE_PAST,
+    HAS_STEPPED,
+    HEADER_BYTES,
+    HEARTBEAT,
+    IS_FETCHING,
+    IS_UNFINISHED,
+    STEPS,
+    Arrival,
+    Order,
+    Proposal,
+    Refuse,
+    Resume,
+)
+from ...shared import evaluations
+from ...shared.errors import RetryElsewhere, UsageError
+from ...shared.logging import logger
+from ...shared.torch_internals import count_ranks, has_process_group
+from .lifeline import end_with_pipe
+
+_Obey: TypeAlias = Callable[[Order, Tensor], Message | None]
+_GONE: Final = "stretto: this training ends, because its `stretto join` has ended"
+
+
+class MachineConnection:
+    """The rank ends with the machine process. Nothing else would end it: torchrun gives each rank its own session."""
+
+    def __init__(self, address: str, on_news: Callable[[Briefing | TrainingHistory], None] = lambda _: None) -> None:
+        self._on_news = on_news
+        try:
+            with socket.socket(socket.AF_UNIX) as sock:
+                sock.settimeout(None)
+                sock.connect(f"\0{address}")
+                self._memory_file, lifeline = socket.recv_fds(sock, 1, 2)[1]
+                self._connection = Connection(sock.detach())
+        except (OSError, ValueError):
+            raise SystemExit(_GONE) from None
+        os.set_inheritable(self._memory_file, False)
+        end_with_pipe(lifeline)
+        self._header = memoryview(mmap.mmap(self._memory_file, HEADER_BYTES)).cast("q")
+        self._memory = torch.empty(0, dtype=torch.uint8, device="cpu")
+        self.rank: int = dist.get_rank() if has_process_group() else 0
+        self.ranks: int = count_ranks()
+        self._is_waiting = False
+        self.publish_checksum(0)
+
+    def publish_checksum(self, checksum: int) -> None:
+        if self.rank < len(CHECKSUMS):
+            self._header[CHECKSUMS[self.rank]] = checksum
+
+    def publish_steps(self, steps: int) -> None:
+        """Let the machine process see the steps since the last arrival, also after this process has ended."""
+        self._header[STEPS] = steps
+        self._header[HAS_STEPPED] = 1
+
+    def publish_unfinished(self, is_unfinished: bool) -> None:
+        if self.rank == 0:
+            self._header[IS_UNFINISHED] = is_unfinished
+
+    def publish_false_past(self) -> None:
+        self._header[HAS_FALSE_PAST] = 1
+
+    def publish_evaluation(self, step: int, loss: float) -> None:
+        if self.rank == 0:
+            self._header[EVALUATION] = evaluations.pack(step, loss)
+
+    def publish_heartbeat(self) -> None:
+        """A rank that waits shows no life. Otherwise its other threads would renew its patience forever."""
+        if not self._is_waiting:
+            self._header[HEARTBEAT] += 1
+
+    def wait_for_checkpoints(self) -> None:
+        while self._header[IS_FETCHING]:
+            self.publish_heartbeat()
+            time.sleep(0.05)
+
+    def sync(self, arrival: Arrival, obey: _Obey) -> Resume:
+        """Follow the orders of the machine process. All ranks wait here, so none waits in a collective that times out.
+
+        ``obey`` gets each order about tensors, and the shared memory. It may return an answer.
+        An exception, such as that of Ctrl-C, leaves orders unanswered. So it ends the connection for good.
+
+        Raises:
+            UsageError: the machine process refuses this process.
+        """
+        if self._connection.closed:
+            logger.warning("an exception has interrupted an exchange, so this script trains alone from here on")
+            return Resume(None)
+        resume = self._converse(arrival, obey)
+        assert isinstance(resume, Resume)
+        return resume
+
+    def offer(self, gradients: Gradients, obey: _Obey) -> Proceed:
+        """Follow the orders about these gradients, as :meth:`sync` does."""
+        answer = None if self._connection.closed else self._converse(gradients, obey)
+        return answer if isinstance(answer, Proceed) else Proceed(is_reduced=False, needs_sync=True)
+
+    def _converse(self, arrival: Message, obey: _Obey) -> Resume | Proceed:
+        self._is_waiting = True
+        try:
+            return self._follow_orders(arrival, obey)
+        except RetryElsewhere:
+            raise
+        except BaseException:
+            self._connection.close()
+            raise
+        finally:
+            self._is_waiting = False
+
+    def propose(self, proposal: Proposal) -> bool:
+        """Return whether all ranks make this proposal. If only some came to a sync point, the others would hang."""
+        return isinstance(self._ask_once(proposal), Proposal)
+
+    def ask(self, question: Question) -> Answer:
+        """A script that is no longer part of the run follows its own wishes."""
+        answer = self._ask_once(question)
+        return answer if isinstance(answer, Answer) else Answer(actions=question.actions)
+
+    def _ask_once(self, message: Message) -> object:
+        try:
+            return None if self._connection.closed else self._ask(encode(message))
+        except BaseException:
+            self._connection.close()
+            raise
+
+    def _ask(self, message: bytes) -> Any:
+        try:
+            self._connection.send_bytes(message)
+            return decode(self._connection.recv_bytes())
+        except (OSError, EOFError):
+            raise SystemExit(_GONE) from None
+
+    def _follow_orders(self, arrival: Message, obey: _Obey) -> Resume | Proceed:
+        message = encode(arrival)
+        while True:
+            order: Order = self._ask(message)
+            match order:
+                case Refuse():
+                    raise UsageError(order.reason)
+                case Resume() | Proceed():
+                    return order
+                case Interrupt():
+                    raise RetryElsewhere
+                case Briefing() | TrainingHistory():
+                    self._on_news(order)
+                    answer = None
+                case _:
+                    answer = obey(order, self._map())
+            message = b"" if answer is None else encode(answer)
+
+    def _map(self) -> Tensor:
+        """Return the shared memory. It grows when further tensors are trained."""
+        size = os.fstat(self._memory_file).st_size
+        if size != len(self._memory):
+            self._memory = torch.frombuffer(mmap.mmap(self._memory_file, size), dtype=torch.uint8)
+        return self._memory
+
+    def hang_up(self) -> None:
+        """End the connection for good, while another thread follows orders."""
+        self._connection.close()
+
+    def close(self) -> None:
+        self._connection.close()
+        os.close(self._memory_file)

@@ -1,0 +1,1 @@
+"""The tensors and modules of a rank's model, and what a round does to them."""

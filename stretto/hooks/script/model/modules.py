@@ -1,0 +1,196 @@
+"""The modules of a script, and what has changed in their own tensors."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Final
+from weakref import WeakValueDictionary, finalize, ref
+
+from torch import Tensor, nn
+
+from ...shared.checksum import checksum
+from ...shared.parts import local_part, plain_parts
+from ...shared.torch_internals import (
+    NormBase,
+    has_storage,
+    own_buffers,
+    own_children,
+    own_parameters,
+    unsaved_buffer_names,
+)
+from ...shared.unrecorded import unrecorded
+from .module_uses import ModuleUses, is_engine, is_trainable, outline
+
+_SAMPLE_NUMEL: Final = 1 << 16
+_WRAPPERS: Final = ("_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module")
+
+
+class Contents:
+    """The parameters and saved buffers of one module, without its children. They can still be read when it dies.
+
+    Attributes:
+        is_of_set_up: whether the module existed when a training began. Later ones are mostly snapshots.
+        belongs: whether its model belongs to the training. If not, it shows no parameters. It still shows the buffers
+            that PyTorch has allocated, since a script may keep a queue in a module that it never calls.
+    """
+
+    def __init__(self, module: nn.Module, *, belongs: bool) -> None:
+        self.belongs = belongs
+        self.kind = type(module).__name__
+        self.is_norm = isinstance(module, NormBase)
+        self.is_table = isinstance(module, (nn.Embedding, nn.EmbeddingBag))
+        self._parameters = _follow_parameters(module)
+        self._buffers = own_buffers(module)
+        self._unsaved = unsaved_buffer_names(module)
+        self._at_start = {key: fingerprint(x) for key, x in self.buffers.items()}
+        self._has_parameters = self.is_of_set_up = False
+
+    @property
+    def parameters(self) -> dict[str, Tensor]:
+        return {key: p for key, p in self._parameters().items() if p is not None and self.belongs}
+
+    @property
+    def buffers(self) -> dict[str, Tensor]:
+        saved = {key: x for key, x in self._buffers.items() if x is not None and key not in self._unsaved}
+        return saved if self.belongs else {key: x for key, x in saved.items() if not _has_foreign_memory(x)}
+
+    def list_all(self) -> Iterator[tuple[str, Tensor, bool]]:
+        """Yield the key of each tensor, the tensor, and whether it is a parameter. Read only those that are shown."""
+        yield from ((key, p, True) for key, p in self._parameters().items() if p is not None)
+        yield from ((key, x, False) for key, x in self._buffers.items() if x is not None and key not in self._unsaved)
+
+    def note_parameters(self) -> None:
+        if self.belongs and not self._has_parameters:
+            self._has_parameters = True
+            self._at_start |= {key: fingerprint(x) for key, x in self.buffers.items() if key not in self._at_start}
+            self._at_start |= {key: fingerprint(p) for key, p in self.parameters.items()}
+
+    def has_changed(self, key: str, x: Tensor) -> bool:
+        return fingerprint(x) not in ([], self._at_start.get(key))
+
+
+class Modules:
+    """Iterates over the contents of the living modules that it has surveyed, in the order of their creation.
+
+    Attributes:
+        uses: tells which models belong to the training.
+        on_death: gets the contents of a module that the script has dropped.
+    """
+
+    def __init__(self) -> None:
+        self._modules = WeakValueDictionary[int, nn.Module]()
+        self._contents: dict[int, Contents] = {}
+        self.uses = ModuleUses()
+        self.on_death: Callable[[Contents], None] = lambda _: None
+
+    def add(self, module: nn.Module) -> None:
+        self._modules[id(module)] = module
+        self.uses.on_module(module)
+
+    def __iter__(self) -> Iterator[Contents]:
+        return iter(self._contents.copy().values())
+
+    def survey_buffers(self) -> None:
+        """Note the buffers of new modules. The first forward pass may fill them from this machine's data."""
+        for module, belongs in self._classify():
+            if id(module) in self._contents:
+                self._contents[id(module)].belongs |= belongs
+            else:
+                self._contents[id(module)] = Contents(module, belongs=belongs)
+                finalize(module, self._forget, id(module)).atexit = False
+
+    def _classify(self) -> list[tuple[nn.Module, bool]]:
+        """Return each module outside of inference engines, and whether its model belongs to the training."""
+        found = [(module, top) for _, module, top in _find_paths(self._list()) if not is_engine(top)]
+        models: dict[int, tuple[nn.Module, list[nn.Module]]] = {}
+        for module, top in found:
+            models.setdefault(id(top), (top, []))[1].append(module)
+        trained = {outline(module) for module, top in found if _is_trained_model(module, top)}
+        belongs = {key: self.uses.belongs(top, modules, trained) for key, (top, modules) in models.items()}
+        return [(module, belongs[id(top)]) for module, top in found]
+
+    def survey(self, *, begins_training: bool) -> None:
+        """Note all tensors of new modules."""
+        if begins_training and self._modules:
+            gc.collect()  # (modules that the script has dropped must be gone on all machines)
+        self.survey_buffers()
+        for contents in self:
+            contents.note_parameters()
+            contents.is_of_set_up |= begins_training
+
+    def name_parameters(self) -> list[tuple[str, Tensor]]:
+        """Return those that are safe to read. A teacher that the script calls only later is among them."""
+        readable = {id(x) for one in self for _, x, _ in one.list_all() if one.belongs or not _has_foreign_memory(x)}
+        return [(name, p) for name, p in name_parameters(self._list()) if id(p) in readable]
+
+    def of_models_with(self, ids: set[int]) -> list[tuple[str, Contents]]:
+        """Return the paths and contents of all modules in the models that have one of these parameters."""
+        paths = list(_find_paths(self._list()))
+        tops = {id(top) for _, module, top in paths if not ids.isdisjoint(map(id, own_parameters(module).values()))}
+        return [(path, self._contents[id(m)]) for path, m, top in paths if id(top) in tops and id(m) in self._contents]
+
+    def _list(self) -> list[nn.Module]:
+        """Other threads may create modules meanwhile."""
+        return [module for one in self._modules.valuerefs() if (module := one()) is not None]
+
+    def _forget(self, key: int) -> None:
+        self.on_death(self._contents.pop(key))
+
+
+def _is_trained_model(module: nn.Module, top: nn.Module) -> bool:
+    """A part with children counts too, such as an encoder. The class of a single layer says nothing."""
+    return (module is top or bool(own_children(module))) and is_trainable(nn.Module.modules(module))
+
+
+def _has_foreign_memory(x: Tensor) -> bool:
+    return type(x) in (Tensor, nn.Parameter) and has_storage(x) and not x.untyped_storage().resizable()
+
+
+def _follow_parameters(module: nn.Module) -> Callable[[], Mapping[str, Tensor | None]]:
+    """Frozen weights that name their module, as those of bitsandbytes do, are not kept. It could never die."""
+    parameters = own_parameters(module)
+    living = ref(module)
+    present = [p for p in parameters.values() if p is not None]
+    if any(p.requires_grad for p in present) or not any(x is module for p in present for x in vars(p).values()):
+        return lambda: parameters
+    return lambda: {} if (found := living()) is None else own_parameters(found)
+
+
+@unrecorded
+def fingerprint(x: Tensor, numel: int = _SAMPLE_NUMEL) -> list[int]:
+    """Return checksums of evenly spaced elements, so that a large frozen model costs little; none if unreadable."""
+    try:
+        parts = [part.reshape(-1) for _, part in plain_parts("", local_part(x))]
+        return [checksum(part[:: len(part) // numel | 1]) for part in parts]
+    except Exception:  # (a subclass of Tensor may raise anything)
+        return []
+
+
+def name_parameters(modules: Sequence[nn.Module]) -> list[tuple[str, Tensor]]:
+    """Return each parameter once, with its path from the class of its outermost module."""
+    found: dict[int, tuple[str, Tensor]] = {}
+    for path, module, _ in _find_paths(modules):
+        for name, p in own_parameters(module).items():
+            if p is not None:
+                found.setdefault(id(p), (f"{path}.{name}", p))
+    return list(found.values())
+
+
+def _find_paths(modules: Sequence[nn.Module]) -> Iterator[tuple[str, nn.Module, nn.Module]]:
+    """Yield the path of each module, the module, and its outermost one."""
+    parents = {id(child): (module, name) for module in modules for name, child in own_children(module).items()}
+    for module in modules:
+        top = module
+        path = ""
+        seen = set()
+        while id(top) in parents and id(top) not in seen:
+            seen.add(id(top))
+            top, name = parents[id(top)]
+            path = f".{name}{path}"
+        yield f"{type(top).__name__}{path}", module, top
+
+
+def unwrapped(path: str) -> str:
+    """Return a tensor's name without the class of its outermost module, and without DDP and other wrappers."""
+    return ".".join(word for word in path.split(".")[1:] if word not in _WRAPPERS).removeprefix("module.")

@@ -1,0 +1,1 @@
+"""A rank's optimizers: their state, their learning rates and their schedulers."""

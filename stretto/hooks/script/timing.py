@@ -1,0 +1,211 @@
+"""Measures how long a rank takes for its steps, and how long it waits."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from statistics import fmean, median_low, stdev
+from typing import Final, NamedTuple
+
+from ..messages.rounds import StepParts, Work
+
+_STEPS: Final = 16
+_LEAST_STEPS: Final = 8
+_OUTLIERS: Final = 3
+"""The slowest steps may include an evaluation, a checkpoint or a compilation."""
+_FIRST_TIMED: Final = range(2, 8)
+_TIMED_STRIDE: Final = 7
+"""Later, the micro-batches of every such step are timed. That waits for the device, which costs a little time."""
+_UNUSUAL: Final = 3
+"""Micro-batches that take this many times as long as usual have compiled, or were disturbed."""
+
+
+class WorkClock:
+    """Stands still while the rank waits for other machines.
+
+    Attributes:
+        spared: the seconds that it would have needed for what other machines have evaluated.
+    """
+
+    def __init__(self) -> None:
+        self.waited = self.spared = 0.0
+        self._step_begun = self._lap_begun = self.now()
+        self._steps = deque[Work](maxlen=_STEPS)
+
+    def now(self) -> float:
+        return time.monotonic() - self.waited
+
+    @contextmanager
+    def stopped(self) -> Iterator[None]:
+        begun = time.monotonic()
+        try:
+            yield
+        finally:
+            self.waited += time.monotonic() - begun
+
+    def spare(self, seconds: float) -> None:
+        self.spared += seconds
+
+    def lap(self) -> float:
+        """Return the seconds since the last call."""
+        begun = self._lap_begun
+        self._lap_begun = self.now()
+        return self._lap_begun - begun
+
+    def end_step(self, fraction: float) -> None:
+        if fraction:
+            self._steps.append(Work(fraction, self.now() - self._step_begun))
+        else:
+            self._steps.clear()
+        self._step_begun = self.now()
+
+    def describe(self) -> Work | None:
+        if len(self._steps) < _LEAST_STEPS:
+            return None
+        usual = sorted(self._steps, key=lambda step: step.seconds / step.fraction)[:-_OUTLIERS]
+        return Work(fmean(step.fraction for step in usual), fmean(step.seconds for step in usual))
+
+
+class _Batch(NamedTuple):
+    seconds: float
+    has_waited: bool
+
+
+class MicroBatchTimer:
+    """Finds out which part of a warm step the machines divide. A device may lag behind its script.
+
+    Work may go on in the background while the rank waits for other machines, and the clock misses that work. So a
+    micro-batch with such a wait counts as much as the others of its step.
+    """
+
+    def __init__(self, clock: WorkClock, wait_for_device: Callable[[], object]) -> None:
+        self._clock = clock
+        self._wait_for_device = wait_for_device
+        self._steps = deque[StepParts](maxlen=_STEPS)
+        self._count = 0
+        self._step_begun = 0.0
+        self._batch_begun = 0.0
+        self._waited_before_batch = 0.0
+        self._loading = 0.0
+        self._batches: list[_Batch] = []
+
+    def restart(self) -> None:
+        """A later training has other steps."""
+        self._steps.clear()
+        self._count = 0
+
+    @property
+    def _is_timing(self) -> bool:
+        return self._count in _FIRST_TIMED or (self._count > 0 and not self._count % _TIMED_STRIDE)
+
+    @contextmanager
+    def loading(self) -> Iterator[None]:
+        """Inside, the rank loads only its own micro-batches."""
+        if self._is_timing:
+            self._wait_for_device()
+        begun = self._clock.now()
+        yield
+        self._loading += self._clock.now() - begun
+
+    def begin(self) -> None:
+        if self._is_timing:
+            self._wait_for_device()
+            self._batch_begun = self._clock.now()
+            self._waited_before_batch = self._clock.waited
+            self._batches.append(_Batch(0.0, has_waited=False))
+
+    def extend(self) -> None:
+        """The micro-batch has lasted at least until now."""
+        if self._batches:
+            self._wait_for_device()
+            has_waited = self._clock.waited > self._waited_before_batch
+            self._batches[-1] = _Batch(self._clock.now() - self._batch_begun, has_waited)
+
+    def end_step(self, fraction: float) -> None:
+        now = self._clock.now()
+        if fraction and self._batches:
+            measured = [batch.seconds for batch in self._batches]
+            usual = [batch.seconds for batch in self._batches if not batch.has_waited] or measured
+            self._steps.append(
+                StepParts(
+                    divided=(fmean(usual) * len(measured) + self._loading) / fraction,
+                    repeated=max(0.0, now - self._step_begun - sum(measured) - self._loading),
+                    spread=stdev(usual) if len(usual) > 1 else 0.0,
+                )
+            )
+        self._count += bool(fraction)
+        self._step_begun = now
+        self._loading = 0.0
+        self._batches = []
+
+    def describe(self) -> StepParts | None:
+        if not self._steps:
+            return None
+        limit = _UNUSUAL * median_low(step.divided for step in self._steps)
+        return StepParts(
+            divided=fmean(step.divided for step in self._steps if step.divided <= limit),
+            repeated=median_low(step.repeated for step in self._steps),
+            spread=median_low(step.spread for step in self._steps),
+        )
+
+
+class IntervalTimer:
+    """Times the steps between two sync points. :class:`~..messages.rounds.Arrival` explains the three times."""
+
+    def __init__(self, clock: WorkClock) -> None:
+        self._clock = clock
+        self._begun = 0.0
+        self._waited_at_start: float | None = None
+        self._follows_full_sync = False
+        self.pause_seconds = 0.0
+
+    @property
+    def seconds(self) -> float:
+        return self._clock.now() - self._begun
+
+    @property
+    def waited_seconds(self) -> float:
+        return 0.0 if self._waited_at_start is None else self._clock.waited - self._waited_at_start
+
+    def after_first_step(self) -> None:
+        if self._waited_at_start is None:  # The very first step warms up, and is not timed.
+            self._begun = self._clock.now()
+        elif self._follows_full_sync:
+            self.pause_seconds = self.seconds
+
+    def after_sync(self, *, is_full: bool) -> None:
+        if self._waited_at_start is None:
+            self._waited_at_start = self._clock.waited
+        self._follows_full_sync = is_full
+        self.pause_seconds = 0.0
+        self._begun = self._clock.now()
+
+
+_KEPT_LAPS: Final = 9
+
+
+class Stopwatch:
+    """Adds up the time inside ``with``, until a lap ends."""
+
+    def __init__(self) -> None:
+        self._laps = deque[float](maxlen=_KEPT_LAPS)
+        self._begun = self._seconds = 0.0
+
+    def __enter__(self) -> None:
+        self._begun = time.perf_counter()
+
+    def __exit__(self, *_: object) -> None:
+        self._seconds += time.perf_counter() - self._begun
+
+    def end_lap(self, part: float = 1.0) -> None:
+        """The lap has done this part of the work that is measured. With 0, the lap does not count."""
+        if part:
+            self._laps.append(self._seconds / part)
+        self._seconds = 0.0
+
+    @property
+    def usual_seconds(self) -> float:
+        """What the whole work has taken lately; 0 before the first lap."""
+        return median_low(self._laps or [0.0])
