@@ -21,7 +21,7 @@ from stretto.cli._runs_on_hosts import say
 from stretto.core.command_secrets import check_filled_in, hide_secrets
 from stretto.core.linux import usable_cores
 from stretto.errors import UsageError
-from stretto.hooks.data import check_choice
+from stretto.hooks.data.choice import check_choice
 from stretto.hooks.settings import ALLREDUCE, ALLREDUCE_BY_BITS, Options
 from stretto.joined.backup.buckets import check_url, list_requirements
 from stretto.joined.backup.reporting import describe_plan

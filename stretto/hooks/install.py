@@ -8,46 +8,41 @@ from __future__ import annotations
 
 import atexit
 import os
-from collections.abc import Callable, Iterable
 from dataclasses import replace
-from functools import wraps
-from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau, SequentialLR
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from . import frameworks
 from .accumulation.loop import AccumulatingLoop
-from .data import RankData
+from .data.rank_data import RankData
 from .encoding import decode, encode
-from .files.guard import FileGuard, guard_for
-from .frameworks import patching
+from .files.guard import guard_for
+from .intercept import points
+from .intercept.dispatch import set_unused
 from .intercept.store_port import replace_store_ports
 from .intercept.transparency import hide_hooks
-from .loss.install import install_check
+from .loss.check import LossCheck
 from .past.loop import LoopPast
-from .restarted_files import CatchUpFiles, guard_compiled_writers
+from .restarted_files import guard_files
 from .script.model.modules import Modules
 from .script.optimizers.plateaus import PlateauMetrics
 from .script.optimizers.schedules import Schedules
 from .script.rank import Rank
-from .script.unannounced_saves import follow_saves
 from .settings import VARIABLE, Settings
-from .shared.import_watch import when_imported
+from .shared.features import Feature
 from .shared.launcher_pipe import warn_for_all
-from .shared.torch_internals import never_compiled
-from .shared.unrecorded import unrecorded
+from .shared.torch_internals import has_process_group
 from .takeover.whole_batch import WholeBatch
 
 
 def install() -> None:
     """Follow the optimizers, the modules and the data loaders of this process."""
     settings: Settings = decode(os.environ[VARIABLE])
-    data = RankData.from_settings(settings, _say)
+    data = RankData(settings, _say)
     data.install(parent_has_optimizer=settings.parent_has_optimizer)
     if settings.store_port:
         replace_store_ports(settings.store_port)
@@ -69,132 +64,51 @@ def install() -> None:
             register_optimizer_step_pre_hook(torch.compiler.disable(rank.before_step))
             register_optimizer_step_post_hook(torch.compiler.disable(rank.after_step))
 
-    _call_after(Optimizer, on_optimizer)
-    _call_after(Optimizer, lambda _: data.on_optimizer(), ["__init__"])  # not by load_state_dict()
-    _call_after(Optimizer, lambda _: modules.uses.watch_calls(), ["__init__"])
-    _call_after(nn.Module, modules.add)
-    _call_after(nn.Module, modules.uses.add, ["__setstate__"])  # a copy
-    _call_after(nn.Module, data.on_module)
-    for scheduler in (LRScheduler, SequentialLR):  # (the latter does not call the constructor of the former)
-        _call_after(scheduler, schedules.add, ["__init__"])
-    _call_after(ReduceLROnPlateau, lambda scheduler: rank.plateaus.update({scheduler: None}), ["__init__"])
-    _call_after(LambdaLR, rank.overflows.add_scheduler, ["__init__"])
+    for event in (points.NEW_OPTIMIZER, points.LOADED_OPTIMIZER):
+        event.set(Feature.RANK, on_optimizer)
+    _follow_objects(data, modules, schedules)
     hide_hooks()
-    _follow_backward(rank)
-    loss_check = install_check(rank, data, settings, _say)
-    _call_after(Optimizer, loss_check.on_optimizer, ["__init__"])
+    rank.install()
+    _install_features(rank, data, modules, settings)
+    points.PLATEAU_STEP.set(Feature.SCHEDULES, PlateauMetrics(data.controller, rank.leader).step)
+    if settings.undo_log is not None:
+        guard_files(guard_for(settings.undo_log), data, lambda: rank.past)
+    frameworks.install(rank, data, settings, _say)
+    for point in (points.CLIP_VALUE, points.SAVE, points.LOAD):  # A script may import these before they have handlers.
+        point.patch()
+
+
+def _follow_objects(data: RankData, modules: Modules, schedules: Schedules) -> None:
+    def on_copy(module: nn.Module) -> None:
+        modules.add(module)
+        modules.uses.add(module)
+
+    points.NEW_MODULE.set(Feature.MODULES, modules.add)
+    points.NEW_MODULE.set(Feature.DATA, data.on_module)
+    points.COPIED_MODULE.set(Feature.MODULES, on_copy)
+    points.COPIED_MODULE.set(Feature.DATA, data.on_module)
+    points.NEW_OPTIMIZER.set(Feature.DATA, lambda _: data.on_optimizer())
+    points.NEW_OPTIMIZER.set(Feature.MODULES, lambda _: modules.uses.watch_calls())
+    points.NEW_SCHEDULER.set(Feature.SCHEDULES, schedules.add)
+
+
+def _install_features(rank: Rank, data: RankData, modules: Modules, settings: Settings) -> None:
+    """The features do not import each other. All that one needs of another is passed here."""
+    check = LossCheck(data, _say, is_forced=settings.options.divide == "steps")
+    check.install(rank.backward.unscale)
     accumulation = AccumulatingLoop(rank, data, settings, _say)
     accumulation.install()
-    WholeBatch(rank, data, loss_check).install()
-    _follow_scalers(rank)
-    _follow_clipping(rank)
-    plateaus = PlateauMetrics(data.controller, rank.leader, lambda: data.recipe.ranks)
-    patching.replace(ReduceLROnPlateau, "step", plateaus.step)
-    follow_saves(lambda: rank.saves)
-    if settings.undo_log is not None:
-        _guard_files(guard_for(settings.undo_log), rank, data)
+    WholeBatch(rank, data, is_testing=lambda: check.is_watching, has_sums=lambda: check.has_sums).install()
     if not settings.is_dry_run:
-        LoopPast(rank, data, modules, loss_check, lambda: not accumulation.advances_generator).install()
-    frameworks.install(rank, data, settings, _say)
-    if settings.options.last_step is not None:
-        for kind in (Optimizer, nn.Module):
-            _call_after(kind, lambda _: rank.on_zero_grad(), ["zero_grad"])
+        LoopPast(rank, data, modules, check.paused, may_skip=lambda: not accumulation.advances_generator).install()
 
+    def choose_features() -> None:
+        set_unused(() if check.is_watching else data.controller.training.unused_features)  # (a test must end first)
 
-def _guard_files(guard: FileGuard, rank: Rank, data: RankData) -> None:
-    if guard.log.config.protects_all:
-        guard_compiled_writers(guard, skips_save=lambda _: False)
-        return
-    files = CatchUpFiles(guard, data, lambda: rank.past)
-    guard_compiled_writers(guard, files.skips_save)
-    rank.add_step_callback(files.on_step)
-    _call_after(Optimizer, lambda _: guard.end_setup(), ["__init__"])
-
-
-def _follow_backward(rank: Rank) -> None:
-    original = torch.autograd.backward
-    before = never_compiled(rank.before_backward)
-    after = never_compiled(rank.after_backward)
-
-    @never_compiled
-    def scale(tensors: Any) -> Any:
-        if (factor := rank.loss_scale) == 1:
-            return tensors
-        with torch.enable_grad():
-            return tensors * factor if isinstance(tensors, torch.Tensor) else [x * factor for x in tensors]
-
-    @wraps(original)
-    def backward(tensors: Any, *args: Any, **kwargs: Any) -> None:
-        before(tensors[0] if isinstance(tensors, (list, tuple)) and tensors else tensors)
-        has_failed = True
-        try:
-            original(scale(tensors), *args, **kwargs)
-            has_failed = False
-        finally:
-            after(has_failed=has_failed)
-
-    torch.autograd.backward = backward
-
-
-def _follow_clipping(rank: Rank) -> None:
-    original = nn.utils.clip_grad_norm_
-
-    @wraps(original)
-    def clip(parameters: Any, *args: Any, **kwargs: Any) -> Any:
-        parameters = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
-        if not torch.compiler.is_compiling():
-            rank.gradients.check_clipping(parameters)
-        return original(parameters, *args, **kwargs)
-
-    nn.utils.clip_grad_norm_ = nn.utils.clip_grad.clip_grad_norm_ = clip
-
-
-def _follow_scale(rank: Rank, kind: Any) -> None:
-    scaler_scale = kind.scale
-
-    @wraps(scaler_scale)
-    def scale(scaler: Any, outputs: Any) -> Any:
-        rank.backward.on_scale(scaler, outputs)
-        return scaler_scale(scaler, outputs)
-
-    kind.scale = scale
-
-
-def _follow_scalers(rank: Rank) -> None:
-    _follow_scale(rank, torch.amp.GradScaler)
-    when_imported(
-        "torch.distributed.fsdp.sharded_grad_scaler", lambda module: _follow_scale(rank, module.ShardedGradScaler)
-    )
-    scaler_step = torch.amp.GradScaler.step
-
-    @wraps(scaler_step)
-    def step(scaler: Any, optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
-        return rank.step_with_scaler(optimizer, lambda: scaler_step(scaler, optimizer, *args, **kwargs))
-
-    torch.amp.GradScaler.step = step  # type: ignore[method-assign,assignment]
-
-
-def _call_after(
-    kind: type, callback: Callable[[Any], None], methods: Iterable[str] = ("__init__", "__setstate__")
-) -> None:
-    """Call ``callback`` with each object of this class after these methods: by default, when it is created."""
-
-    def wrap(method: Callable[..., None]) -> Callable[..., None]:
-        @wraps(method)
-        def wrapper(self: Any, *args: Any, **kwargs: Any) -> None:
-            method(self, *args, **kwargs)
-            if not torch.compiler.is_compiling():
-                with unrecorded:
-                    callback(self)
-
-        return wrapper
-
-    for name in methods:
-        setattr(kind, name, wrap(getattr(kind, name)))
+    points.STEP_END.set(Feature.DIVISION, choose_features)
 
 
 def _say(text: str) -> None:
     """Show a message once on each machine."""
-    is_distributed = dist.is_available() and dist.is_initialized()
-    if (dist.get_rank() == 0) if is_distributed else os.environ.get("RANK", "0") == "0":
+    if (dist.get_rank() == 0) if has_process_group() else os.environ.get("RANK", "0") == "0":
         warn_for_all(text)

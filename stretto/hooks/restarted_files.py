@@ -13,16 +13,17 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, Final
 
-import torch
 from torch.utils.data import get_worker_info
 
-from .data import RankData
+from .data.rank_data import RankData
 from .files.guard import FileGuard
 from .files.shared_paths import share_paths
 from .files.undo_log import list_open_files
-from .frameworks.patching import replace
+from .intercept import points
+from .intercept.patch import replace
 from .script.history.past import Past
 from .shared.checkpoints import is_checkpoint_name
+from .shared.features import Feature
 from .shared.import_watch import when_imported
 from .shared.logging import logger
 
@@ -31,7 +32,7 @@ _TICK_SECONDS: Final = 0.02
 
 
 class CatchUpFiles:
-    """Tells the guard of a rank whether its script is behind the run."""
+    """The files of a script that may be behind the run. It tells the guard which originals to keep."""
 
     def __init__(self, guard: FileGuard, data: RankData, find_past: Callable[[], Past] = Past) -> None:
         self._find_past = find_past
@@ -158,7 +159,17 @@ class CatchUpFiles:
         return training.is_run_by_trainer and (training.division.is_in_lockstep or bool(training.recipe.checkpoint))
 
 
-def guard_compiled_writers(guard: FileGuard, skips_save: Callable[[Path], bool]) -> None:
+def guard_files(guard: FileGuard, data: RankData, find_past: Callable[[], Past]) -> None:
+    if guard.log.config.protects_all:
+        _guard_compiled_writers(guard, skips_save=lambda _: False)
+        return
+    files = CatchUpFiles(guard, data, find_past)
+    _guard_compiled_writers(guard, files.skips_save)
+    points.STEP_END.set(Feature.FILE_GUARD, files.on_step)
+    points.NEW_OPTIMIZER.set(Feature.FILE_GUARD, lambda _: guard.end_setup())
+
+
+def _guard_compiled_writers(guard: FileGuard, skips_save: Callable[[Path], bool]) -> None:
     """Cover the usual writers of models, which raise no audit event."""
     sharing = guard.log.config.sharing
 
@@ -177,25 +188,15 @@ def guard_compiled_writers(guard: FileGuard, skips_save: Callable[[Path], bool])
 
         return share_paths(sharing).save(write, target, lambda: guard.before_write(target))
 
-    def load(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        assert sharing is not None
-        find_own = share_paths(sharing).find_own
-        named = {key: find_own(kwargs[key]) for key in ("f", "filename") if key in kwargs}
-        return original(*map(find_own, args[:1]), *args[1:], **kwargs | named)
-
     def open_hdf5(original: Callable[..., None], file: Any, /, name: Any, *args: Any, **kwargs: Any) -> None:
         if (args[0] if args else kwargs.get("mode")) == "w":
             guard.before_write(name)
         original(file, name, *args, **kwargs)
 
-    replace(torch.serialization, "save", save)
-    torch.save = torch.serialization.save  # (pickle finds a function only if both names agree)
-    replace(vars(torch.jit)["RecursiveScriptModule"], "save", save)
-    when_imported("safetensors.torch", lambda module: replace(module, "save_file", save))
+    points.SAVE.set(Feature.FILE_GUARD, save)
+    points.SCRIPTED_SAVE.set(Feature.FILE_GUARD, save)
     if sharing is not None:
-        replace(torch.serialization, "load", load)
-        torch.load = torch.serialization.load
-        when_imported("safetensors.torch", lambda module: replace(module, "load_file", load))
+        points.LOAD.set(Feature.SHARED_PATHS, share_paths(sharing).load)
     when_imported("h5py", lambda module: replace(module.File, "__init__", open_hdf5))
 
 

@@ -13,9 +13,7 @@ from torch.utils.data import (
 )
 
 from stretto.errors import UsageError
-from stretto.hooks.data import check_choice
-from stretto.hooks.settings import Options, Settings
-from stretto.hooks.step.controller import StepController
+from stretto.hooks.data.choice import check_choice
 
 
 def test_a_shuffled_loader_that_only_evaluates_has_its_full_length_until_it_trains():
@@ -257,14 +255,12 @@ def test_the_ranks_of_a_machine_together_read_all_samples():
 
 def test_a_sliced_loader_yields_all_samples_to_a_pass_that_only_reads():
     def script(rank):
+        rank.division.before_sync()
         loader = LOADERS["shuffle"]()
         assert len(rank.train(loader)) < 30
         return sorted(torch.cat(list(loader)).tolist())
 
-    settings = Settings(machine=0, machines=2, options=Options(), address="", division="slices", fractions=(0.5, 0.5))
-    controller = StepController(settings)
-    controller.training.end_first_steps(controller.training.recipe, has_told_length=False)
-    assert run(script, controller=controller).result == DATA
+    assert run(script, division="slices", fractions=(0.5, 0.5)).result == DATA
 
 
 def test_a_pass_that_accumulates_gradients_or_that_a_framework_loads_ahead_stays_divided():
@@ -361,7 +357,7 @@ def test_an_unknown_choice_is_refused(text):
 
 @pytest.mark.slow
 def test_the_choice_is_checked_without_torch():
-    code = "import sys; from stretto.hooks.data import check_choice; sys.exit('torch' in sys.modules)"
+    code = "import sys; from stretto.hooks.data.choice import check_choice; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 

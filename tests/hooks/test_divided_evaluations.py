@@ -5,9 +5,10 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from support.divided_data import make_data
 from torch.utils.data import DataLoader
 
-from stretto.hooks.data import RankData
+from stretto.hooks.calls.effects import find_changes
 from stretto.hooks.data.lazy_batches import LazyIterator
 from stretto.hooks.frameworks.transformers.evaluation import _Evaluation
 from stretto.hooks.frameworks.transformers.predictions import Predictor
@@ -21,7 +22,7 @@ def _find_changes(trainer, batch):
     predictor = Predictor(trainer)
     before = predictor.read_state()
     batch()
-    return predictor.find_changes(before)
+    return find_changes(before, predictor.read_state())
 
 
 def _add(items, index):
@@ -65,7 +66,7 @@ def test_flags_and_the_caches_of_a_stock_model_are_no_change():
 
 
 def test_each_batch_of_a_turn_is_a_sign_of_life(monkeypatch):
-    data = RankData(0, 2, 0, "auto", print)
+    data = make_data()
     loader = DataLoader(range(3))
     batches = LazyIterator(iter(loader), 0, lambda _: False, 1, lambda x: x).list_rest()
     evaluation = _Evaluation(SimpleNamespace(data=data), _make_trainer(), loader, SimpleNamespace(batches=batches))

@@ -21,7 +21,7 @@ from torch.utils.data import (
     DistributedSampler,
 )
 
-from stretto.hooks.data import Place
+from stretto.hooks.data.passes import Place
 
 
 @pytest.mark.parametrize("seedable", [False, True])

@@ -13,7 +13,7 @@ from torch.utils.data import (
     DataLoader,
 )
 
-from stretto.hooks.data import Place
+from stretto.hooks.data.passes import Place
 
 
 def test_the_last_step_of_an_accumulating_loop_ends_the_pass():

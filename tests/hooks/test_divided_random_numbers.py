@@ -17,6 +17,7 @@ from support.divided_data import (
     disagreements,
     draw,
     flat,
+    make_data,
     patches_are_undone,
     run,
     run_all,
@@ -25,8 +26,6 @@ from torch.utils.data import (
     DataLoader,
     IterableDataset,
 )
-
-from stretto.hooks.data import RankData
 
 
 def test_the_set_up_is_equal_on_all_machines_and_later_random_numbers_differ():
@@ -147,7 +146,7 @@ def test_steps_while_a_thread_is_inside_a_stream_change_neither_its_order_nor_sh
 def test_only_a_pool_that_is_spawned_after_the_optimizer_differs_by_machine(monkeypatch, name, is_stalled, streams):
     def first_draw(machine):
         with patches_are_undone():
-            RankData(machine, 2, 7, "auto", print).install(parent_has_optimizer=is_stalled)
+            make_data(machine, seed=7).install(parent_has_optimizer=is_stalled)
             return draw()
 
     monkeypatch.setattr(multiprocessing.current_process(), "name", name)

@@ -25,7 +25,7 @@ from torch.utils.data import (
 )
 
 from stretto.errors import UsageError
-from stretto.hooks.data import Place
+from stretto.hooks.data.passes import Place
 
 
 @pytest.mark.slow

@@ -10,9 +10,7 @@ from support.divided_data import DATA, disagreements, draw, run
 from torch.utils.data import DataLoader
 
 from stretto.hooks.messages.data import DataOrder
-from stretto.hooks.settings import Options, Settings
 from stretto.hooks.shared.recipes import BATCHES, Recipe
-from stretto.hooks.step.controller import StepController
 from stretto.joined.protocol.divisions.step_tally import compare_orders
 from stretto.joined.protocol.sharing import Sharing
 
@@ -25,14 +23,12 @@ def seed():
 
 
 def share(script, machine=0, recipe=FRAMEWORK, **options):
-    settings = Settings(machine=machine, machines=2, options=Options(divide="auto"), address="", division=BATCHES)
-
     def seeded(rank):
         rank.division.on_recipe(recipe)
         seed()
         return script(rank.division)
 
-    return run(seeded, machine, controller=StepController(settings), **options)
+    return run(seeded, machine, divide="auto", division=BATCHES, **options)
 
 
 def train(data, epochs=range(3), after_step=lambda step: None):

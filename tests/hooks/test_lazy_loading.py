@@ -6,9 +6,9 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
+from support.divided_data import make_data
 from torch.utils.data import DataLoader, Dataset, Subset
 
-from stretto.hooks.data import RankData
 from stretto.hooks.data.checks.collators import find_dependence
 from stretto.hooks.data.checks.probes import probe
 from stretto.hooks.data.random_streams import RandomStreams
@@ -82,7 +82,7 @@ class _Collator:
 
 def _prepare(collator, *, evaluates):
     loader = DataLoader(range(8), collate_fn=collator)
-    return RankData(0, 2, 0, "auto", print).loading.prepare(loader, evaluates=evaluates)
+    return make_data().loading.prepare(loader, evaluates=evaluates)
 
 
 @pytest.mark.parametrize("evaluates", [False, True])

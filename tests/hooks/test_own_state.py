@@ -122,8 +122,7 @@ def test_a_resume_keeps_the_longer_schedule_that_the_user_has_chosen():
 @pytest.fixture
 def files(monkeypatch, tmp_path):
     """Has saved ``best.pt``. An audit hook cannot be removed, so the tests raise the events themselves."""
-    monkeypatch.setattr("sys.addaudithook", lambda _: None)
-    monkeypatch.setattr("stretto.hooks.script.history.callback_files.when_imported", lambda *_: None)
+    monkeypatch.setattr("stretto.hooks.intercept.dispatch.Point.set", lambda *_: None)
     files = CallbackFiles(0)
     with files.recording():
         files._on_event("open", (tmp_path / "best.pt", "w", os.O_TRUNC))

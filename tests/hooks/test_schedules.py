@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from support.divided_data import run, run_all
+from support.divided_data import patches_are_undone, run, run_all
 from torch.optim import lr_scheduler as lr
 from torch.utils.data import DataLoader
 
@@ -24,9 +24,9 @@ SCHEDULERS = {
 
 
 @pytest.fixture(autouse=True)
-def _schedulers_keep_their_methods(monkeypatch):
-    for kind in lr.LRScheduler.__subclasses__():
-        monkeypatch.setattr(kind, "step", kind.step)
+def unpatched_schedulers():
+    with patches_are_undone():
+        yield
 
 
 def train(make, steps, left_out=0, ticks=lambda step: 1, also=lambda optimizer, step: None):

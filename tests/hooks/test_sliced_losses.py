@@ -12,13 +12,15 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, default_collate
 
-from stretto.hooks.data import RankData
+from stretto.hooks.data.rank_data import RankData
+from stretto.hooks.intercept import points
 from stretto.hooks.loss.check import LossCheck
 from stretto.hooks.loss.labels import MIXED, StorageLabels
-from stretto.hooks.loss.rules import Call, label_result
+from stretto.hooks.loss.rules import Operation, label_result
 from stretto.hooks.messages.rounds import Resume
 from stretto.hooks.settings import Options, Settings
 from stretto.hooks.shared.errors import UsageError
+from stretto.hooks.shared.features import Feature
 from stretto.hooks.shared.reasons import Cause
 from stretto.hooks.shared.torch_internals import innermost_dispatch_mode
 from stretto.hooks.step.optimizer_calls import ParameterSet
@@ -68,14 +70,14 @@ class Machine:
     def __init__(self, script, number):
         seat = {"machine": number, "machines": 2, "fractions": (0.5, 0.5), "division": "slices", "all_reduces": True}
         self.said = []
-        self.data = RankData.from_settings(Settings(options=Options(divide="auto"), address="", **seat), print)
+        self.data = RankData(Settings(options=Options(divide="auto"), address="", **seat), print)
         self.controller = self.data.controller
         self.check = LossCheck(self.data, self.said.append, is_forced=False)
         self.offers = []
         self.slices = []
         with patches_are_undone():
             self.data.install()
-            self.data.watch_batches(self.check.on_batch)
+            points.BATCH.set(Feature.LOSS_WEIGHTS, self.check.on_batch)
             self.data.on_optimizer()
             self.check.on_optimizer(None)
             self.controller.counter.begin_training()
@@ -458,7 +460,7 @@ def test_packed_sequences_get_slices_but_no_claim(name):
 def test_the_rule_for_cudnn_combines_only_the_steps_of_one_packed_sequence():
     x, state = torch.tensor([[1], [2], [3], [1], [4], [0]]), torch.zeros(1, 3, 1)
     arguments = {"input": x, "hx": state, "cx": None, "batch_sizes": [3, 2, 1]}
-    call = Call("cudnn_rnn", torch.ops.aten._cudnn_rnn.default, arguments, [x, state], torch.Tensor.byte)
+    call = Operation("cudnn_rnn", torch.ops.aten._cudnn_rnn.default, arguments, [x, state], torch.Tensor.byte)
     assert label_result(call, x).flatten().tolist() == [1, MIXED, 3, 1, MIXED, 1]
     assert label_result(call, state).flatten().tolist() == [1, MIXED, 3]
 

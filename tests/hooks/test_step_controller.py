@@ -91,7 +91,7 @@ def test_a_script_that_is_admitted_after_its_first_training_updates_with_its_nex
 
 
 def update(controller, optimizer):
-    """Call an optimizer, and return whether it was allowed to change the weights."""
+    """PhaseEvent an optimizer, and return whether it was allowed to change the weights."""
     parameters = ParameterSet("ab".index(optimizer), 0)
     may_update = controller.orders.may_update(parameters)
     assert may_update != controller.orders.is_fast_forwarding

@@ -112,7 +112,7 @@ def test_machines_train_together_by_the_printed_line_and_no_log_has_the_secret(t
 
 def test_a_rank_is_killed_when_its_machine_process_lets_go_of_their_pipe():
     watched, kept = os.pipe()
-    code = f"from stretto.hooks.script.link.lifeline import *; end_with_pipe({watched}); print(flush=True); input()"
+    code = f"from stretto.hooks.script.link.connection import *; end_with_pipe({watched}); print(flush=True); input()"
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "pass_fds": [watched]}
     with subprocess.Popen([sys.executable, "-c", code], **pipes) as rank:
         rank.stdout.readline()

@@ -9,7 +9,7 @@ import torch
 from support import forked
 from test_joined_runs import join as join
 
-from stretto.hooks.frameworks.patching import has
+from stretto.hooks.frameworks.signatures import has
 
 SCRIPTS = str(Path(__file__).with_name("release_scripts.py"))
 PACKAGES = {"trainer": "transformers", "lightning": "pytorch_lightning"}

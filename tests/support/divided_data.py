@@ -1,6 +1,7 @@
 """Scripts whose data ``stretto join`` divides. Machines and ranks are imitated one after the other."""
 
 import contextlib
+import copy
 import itertools
 import random
 import sys
@@ -19,7 +20,10 @@ from torch.utils.data import (
     get_worker_info,
 )
 
-from stretto.hooks.data import RankData, patches
+from stretto.hooks.data import patches
+from stretto.hooks.data.rank_data import RankData
+from stretto.hooks.intercept import dispatch, patch
+from stretto.hooks.settings import Options, Settings
 
 
 @dataclass
@@ -58,9 +62,11 @@ def flat(lists):
 @contextlib.contextmanager
 def patches_are_undone():
     with pytest.MonkeyPatch.context() as undo:
-        undo.setattr(patches, "setattr", undo.setattr, raising=False)
-        undo.setattr(torch.utils.data, "random_split", torch.utils.data.random_split)
-        undo.setattr(patches, "when_imported", lambda name, patch: name in sys.modules and patch(sys.modules[name]))
+        undo.setattr(patch, "setattr", undo.setattr, raising=False)
+        for module in (patches, dispatch):
+            undo.setattr(module, "when_imported", lambda name, call: name in sys.modules and call(sys.modules[name]))
+        for point in dispatch._ALL:
+            undo.setattr(point, "__dict__", {name: copy.copy(value) for name, value in vars(point).items()})
         numpy = np.random.get_bit_generator()
         np.random.set_bit_generator(np.random.MT19937())  # as in a new process
         try:
@@ -69,9 +75,14 @@ def patches_are_undone():
             np.random.set_bit_generator(numpy)
 
 
+def make_data(machine=0, machines=2, seed=0, choice="auto", say=print, is_trusted=False, divide="epochs", **settings):
+    options = Options(seed=seed, data=choice, trusts_data=is_trusted, divide=divide)
+    return RankData(Settings(machine=machine, machines=machines, options=options, address="", **settings), say)
+
+
 def run(script, machine=0, machines=2, choice="auto", seed=7, **options):
     said = []
-    rank = Rank(RankData(machine, machines, seed, choice, said.append, **options), said)
+    rank = Rank(make_data(machine, machines, seed, choice, said.append, **options), said)
     with patches_are_undone():
         rank.division.install()
         rank.result = script(rank)

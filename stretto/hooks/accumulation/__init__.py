@@ -8,4 +8,7 @@ Every machine runs the whole loop. Three rules divide its work:
    computed if the script needs them. After ``backward()``, single numbers are estimated instead (``micro_batch``).
 
 The first two give the script its own training. The third only saves time, so it yields to any doubt.
+
+With two micro-batches and two machines, machine 0 computes the first. For the second, ``model(x)`` and the loss are
+stand-ins, ``backward()`` only all-reduces, and ``loss.item()`` then returns the loss of the first.
 """

@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
-from threading import get_ident
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
-from ..calls.call import Call, has_parameters
+from ..calls.call import Call
 from ..calls.tracked import Tracked, find_tracked, owner_of, release
-from ..shared.torch_internals import before_each_compilation, has_hooks
+from ..intercept import points
+from ..intercept.patch import Function
+from ..shared.features import Feature
+from ..shared.torch_internals import before_each_compilation, has_hooks, has_parameters
 from . import graphs
 from .forward_state import ForwardState
 from .micro_batch import MicroBatch
 
 
-class Place(NamedTuple):
+class MicroBatchPlace(NamedTuple):
     """Where the next micro-batch lies. :class:`MicroBatch` explains the last three fields."""
 
     number: int
@@ -34,7 +35,7 @@ class ForwardPasses:
         begin: called when a micro-batch begins. It returns None while the loop is not shared.
     """
 
-    def __init__(self, state: ForwardState, begin: Callable[[], Place | None]) -> None:
+    def __init__(self, state: ForwardState, begin: Callable[[], MicroBatchPlace | None]) -> None:
         self._state = state
         self._begin = begin
         self._current: MicroBatch | None = None
@@ -46,30 +47,22 @@ class ForwardPasses:
 
     def install(self) -> None:
         """Catch the calls of this thread. A forward hook could not keep a module from running."""
-        original = self._original = nn.Module.__call__
-        home = (os.getpid(), get_ident())
-
-        def call(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
-            if torch.compiler.is_compiling() or self._state.is_busy or (os.getpid(), get_ident()) != home:
-                return original(module, *args, **kwargs)
-            return self._on_call(module, args, kwargs)
-
-        nn.Module.__call__ = call  # type: ignore[method-assign]
+        points.MODULE_CALL.set(Feature.MICRO_BATCHES, self._on_call)
         before_each_compilation(self._before_compilation)
 
     def _before_compilation(self) -> None:
         """The compiler fails on tracked tensors. A compiled function that gets one is compiled anew."""
-        is_inside_module = self._state.is_busy or nn.Module.__call__ is self._original
+        is_inside_module = self._state.is_busy or points.MODULE_CALL.is_running
         if not is_inside_module and self._current is not None and self._current.has_tracked:
             self._state.forbid("the script may pass the model's outputs to compiled code")
             self._current.hand_over()
 
-    def _on_call(self, module: nn.Module, args: Any, kwargs: Any) -> Any:
+    def _on_call(self, proceed: Function, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         has_tracked = bool(find_tracked((args, kwargs)))
         is_exporting = torch.jit.is_tracing()  # type: ignore[attr-defined,no-untyped-call]
-        if is_exporting or not (has_tracked or has_parameters(module)):  # (such as a transform in a dataset)
-            return self._original(module, *args, **kwargs)
-        call = Call(self._run, args, kwargs, module)
+        if self._state.is_busy or is_exporting or not (has_tracked or has_parameters(module)):  # (such as a transform)
+            return proceed(module, *args, **kwargs)
+        call = Call(proceed, args, kwargs, module)
         trains = torch.is_grad_enabled() and any(p.requires_grad for p in nn.Module.parameters(module))
         if trains and self._open is None:
             if not (module.training or has_tracked or self._trains_in_eval_mode):
@@ -81,15 +74,6 @@ class ForwardPasses:
             return call.make()
         self._current.is_inspected |= _is_inspection(module, call)
         return self._current.on_call(call)
-
-    def _run(self, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
-        """Call the module without the patch, so that its children and the compiler do not meet it."""
-        patched = nn.Module.__call__
-        nn.Module.__call__ = self._original  # type: ignore[method-assign]
-        try:
-            return self._original(module, *args, **kwargs)
-        finally:
-            nn.Module.__call__ = patched  # type: ignore[method-assign]
 
     @property
     def _open(self) -> MicroBatch | None:

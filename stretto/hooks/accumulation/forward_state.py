@@ -17,7 +17,7 @@ _PATIENCE: Final = 16
 
 
 class ForwardState:
-    """The state that outlives a micro-batch.
+    """The state that all micro-batches of a loop share.
 
     Attributes:
         seeded: returns a context in which the CPU's generators follow a seed.

@@ -4,27 +4,29 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial, wraps
+from functools import partial
 from typing import Any, Final
 
-import torch
 from torch import Tensor
 
-from ..data import RankData
+from ..calls.call import is_ordinary
 from ..data.random_streams import CommonState
-from ..frameworks import patching
+from ..data.rank_data import RankData
+from ..intercept import points
+from ..intercept.patch import Function
+from ..intercept.tensors import GradientReads
 from ..script.gradients.tiled import parameters_of
 from ..script.rank import Rank
 from ..settings import Settings
+from ..shared.features import Feature
 from ..shared.seeds import derive_seed
 from ..shared.torch_internals import never_compiled
 from ..shared.unrecorded import unrecorded
 from ..step.divisions import choose_division
-from .forward_passes import ForwardPasses, Place
+from .forward_passes import ForwardPasses, MicroBatchPlace
 from .forward_state import ForwardState
-from .gradient_reads import GradientReads
 from .sums import OpenSum
 
 _COMPARED_STEPS: Final = 8
@@ -32,7 +34,7 @@ _COMPARED_STEPS: Final = 8
 
 
 class AccumulatingLoop:
-    """Deals out the backward passes of each step, and closes their sum in time."""
+    """The handlers that deal out the backward passes of each step, and close their sum in time."""
 
     def __init__(self, rank: Rank, data: RankData, settings: Settings, say: Callable[[str], None]) -> None:
         self._rank = rank
@@ -42,7 +44,6 @@ class AccumulatingLoop:
         self._state = ForwardState(partial(CommonState, data.streams), data.shortcuts, say)
         self._forwards = ForwardPasses(self._state, self._begin_micro_batch)
         self._reads = GradientReads(self._on_read)
-        self._backward: Callable[..., None] = torch.autograd.backward
         self._sum: OpenSum | None = None
         self._expected: int | None = None  # The micro-batches of a step, once they are shared.
         self._was_deferred = False  # Of the latest micro-batch of another machine.
@@ -51,24 +52,12 @@ class AccumulatingLoop:
         self._updates = deque[list[int]](maxlen=2)
 
     def install(self) -> None:
-        begin = never_compiled(self._begin_pass)
-        end = never_compiled(ExitStack.close)
-
-        @wraps(self._backward)
-        def backward(*args: Any, **kwargs: Any) -> None:
-            is_skipped, afterward = begin(*args, **kwargs)
-            try:
-                if not is_skipped:
-                    self._backward(*args, **kwargs)
-            finally:
-                end(afterward)
-
-        torch.autograd.backward = backward
-        for name in ("unscale_", "step"):
-            patching.replace(torch.amp.GradScaler, name, self._sum_first)
-        self._rank.add_update_callback(self._before_update)
-        self._rank.add_step_callback(self._on_step)
-        self._rank.add_first_sync_callback(self._judge)
+        points.BACKWARD.set(Feature.MICRO_BATCHES, self._backward)
+        points.UNSCALE.set(Feature.MICRO_BATCHES, self._sum_first)
+        points.SCALER_STEP.set(Feature.MICRO_BATCHES, self._sum_first)
+        points.BEFORE_UPDATE.set(Feature.MICRO_BATCHES, self._before_update)
+        points.STEP_END.set(Feature.MICRO_BATCHES, self._on_step)
+        points.BEFORE_FIRST_SYNC.set(Feature.MICRO_BATCHES, self._judge)
 
     @property
     def _is_in_charge(self) -> bool:
@@ -83,7 +72,7 @@ class AccumulatingLoop:
     # The number of micro-batches
 
     def _before_update(self) -> None:
-        if self._rank.backward.depth:
+        if points.BACKWARD.is_running:
             return
         self._close_sum()
         self._forwards.before_update()
@@ -99,7 +88,7 @@ class AccumulatingLoop:
         take_turns = len(counts) > 1 and len(self._rank.optimizers) > 1  # A GAN has two passes, and then one.
         recipe = replace(self._data.recipe, micro_batches=max(counts))
         division = choose_division(self._settings, recipe, is_complete=True)
-        if max(counts) > 1 and not take_turns and division.skips_batches:
+        if max(counts) > 1 and not take_turns and Feature.MICRO_BATCHES in division.features:
             self._data.on_recipe(recipe)
             self._expected = max(counts)
             self._forwards.install()
@@ -112,7 +101,7 @@ class AccumulatingLoop:
 
     # A micro-batch
 
-    def _begin_micro_batch(self) -> Place | None:
+    def _begin_micro_batch(self) -> MicroBatchPlace | None:
         if self._expected is None or not self._is_in_charge or self._rank.is_in_optimizer:
             return None
         step = self._controller.counter.current_step
@@ -125,29 +114,28 @@ class AccumulatingLoop:
                 self._rank.side_effects.before_micro_batch(None)
             self._rank.micro_batches.begin()
         seed = derive_seed(self._data.streams.seed_of_script, step, self._passes_in_step)
-        return Place(self._passes_in_step, seed, is_foreign, step < _COMPARED_STEPS or not step % _COMPARED_STEPS)
+        return MicroBatchPlace(
+            self._passes_in_step, seed, is_foreign, step < _COMPARED_STEPS or not step % _COMPARED_STEPS
+        )
 
-    def _begin_pass(self, *args: Any, **kwargs: Any) -> tuple[bool, ExitStack]:
-        """Return whether this backward pass is skipped, and what must follow it."""
-        afterward = ExitStack()
-        if self._rank.backward.depth or not (self._is_in_charge or self._expected):
-            return False, afterward
+    def _backward(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
+        if not (self._is_in_charge or self._expected):
+            return proceed(*args, **kwargs)
         self._passes_in_step += 1
         is_shared = self._is_in_charge and not (self._rank.is_in_optimizer or self._forwards.is_inspected)
         if is_shared and is_ordinary(*args, **kwargs):
-            return afterward.enter_context(self._shared_pass(args[0])), afterward
+            return self._share_pass(proceed, args[0])
         self._close_sum()
         self._sums.append(1)
         self._forwards.on_whole_backward((args, kwargs))
         if self._is_in_charge:
             self._controller.drop_plan()
-        afterward.enter_context(self._state.busy())
-        return False, afterward
+        with self._state.busy():
+            return proceed(*args, **kwargs)
 
-    @contextmanager
-    def _shared_pass(self, loss: Tensor) -> Iterator[bool]:
+    def _share_pass(self, proceed: Function, loss: Tensor) -> None:
         self._reads.stop()
-        current = self._sum = self._sum or OpenSum(self._rank, self._controller, self._expected)
+        current = self._sum = self._sum or OpenSum(self._rank, self._controller, self._expected, proceed)
         is_skipped = current.skips_next
         batch = None if current.plan is None else self._forwards.on_backward(loss, is_skipped=is_skipped)
         if is_skipped:
@@ -157,8 +145,9 @@ class AccumulatingLoop:
             # An early send waits for all machines, so no forward passes may remain.
             self._controller.work.begin_pass(current.passes, may_send_early=self._was_deferred)
         current.add(batch)
-        with self._accumulating():
-            yield is_skipped
+        if not is_skipped:
+            with self._accumulating():
+                proceed(loss)
         if current.is_full or (current.plan is None and not self._has_plain_gradients()):
             self._close_sum()
         else:
@@ -181,11 +170,11 @@ class AccumulatingLoop:
 
     # The sum
 
-    def _sum_first(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    def _sum_first(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
         """A ``GradScaler`` reads its scale before the gradients, and the all-reduce may give it another one."""
         if self._sum is not None:
             self._on_read()
-        return original(*args, **kwargs)
+        return proceed(*args, **kwargs)
 
     def _on_read(self) -> None:
         if not (self._state.is_busy or self._controller.is_waiting):
@@ -198,19 +187,4 @@ class AccumulatingLoop:
             self._sum = None
             self._sums.append(current.passes)
             with self._accumulating():
-                current.close(self._backward)
-
-
-def is_ordinary(
-    loss: Any = None,
-    /,
-    grad_tensors: Any = None,
-    retain_graph: bool | None = None,
-    create_graph: bool = False,
-    *_: Any,
-    inputs: Any = None,
-    **__: Any,
-) -> bool:
-    """Return whether these arguments of ``torch.autograd.backward()`` only add the gradients of one loss."""
-    is_loss = isinstance(loss, Tensor) and loss.requires_grad and grad_tensors is None
-    return is_loss and inputs is None and not (retain_graph or create_graph)
+                current.close()

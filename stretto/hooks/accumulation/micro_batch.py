@@ -16,14 +16,15 @@ import torch
 from torch import Tensor
 
 from ..calls.call import LIKE_OTHER, Call, asks_for_shape, ignores_values, name_of
-from ..calls.effects import read_effects
+from ..calls.effects import find_changes, read_effects
+from ..calls.outputs import Outputs, can_imitate, is_cache, is_plain
 from ..calls.tracked import Lineage, Slot, Tracked, find_tracked, owner_of, release, released, slot_of, sum_up, track
 from ..calls.trees import leaves, map_leaves
 from ..data.seeded_generators import SeededGenerators
 from ..shared.torch_internals import swap_contents
 from ..shared.unrecorded import unrecorded
 from . import graphs
-from .examples import Example, can_imitate, describe, is_cache, is_plain, list_tensors
+from .examples import estimate, imitate, keep_number, scale
 from .forward_state import ForwardState
 from .randomness import drawing_from
 from .tape import Entry, Tape
@@ -35,7 +36,7 @@ _UNTRACKED: Final = "the loss depends on the model through a hook, an attribute,
 
 
 class MicroBatch:
-    """All from a call of the model until the first one after ``backward()``.
+    """The script's calls, from one of the model until the first one after ``backward()``.
 
     Args:
         seed: of its random numbers, on whichever machine it is computed.
@@ -160,24 +161,23 @@ class MicroBatch:
             self._slots.append(slot)
             track(total, self, slot)
 
-    def _defer(self, call: Call, key: int, entry: Entry, example: Example) -> Any:
+    def _defer(self, call: Call, key: int, entry: Entry, example: Outputs) -> Any:
         self._state.draws.advance(key, entry.generator_state)
-        entry.examples = list_tensors(example.result)
+        entry.examples = example.tensors
         shapes = example.rules.predict(sizes := call.find_sizes())
         if call.name == "sum" and sizes:
-            entry.examples = [one.scale(max(sizes) / example.elements) for one in entry.examples]
+            entry.examples = [scale(one, max(sizes) / max([1, *example.sizes])) for one in entry.examples]
         if call.target is not None:
             self._note_results(key, entry, [call.target])
             entry.outputs[0].shape = shapes[0]
             return None if call.name == "__setitem__" else call.target
-        tensors = [one.imitate(shape) for one, shape in zip(entry.examples, shapes, strict=True)]
-        waiting = iter(tensors)
-        result = map_leaves(lambda x: None if x is None else next(waiting), example.result)
+        tensors = [imitate(one, shape) for one, shape in zip(entry.examples, shapes, strict=True)]
+        result = example.fill(tensors)
         self._note_results(key, entry, tensors)
         for slot, shape, one in zip(entry.outputs, shapes, entry.examples, strict=True):
             slot.shape = shape
             if self.has_backward and shape == () and slot.may_estimate:
-                _settle(slot, one.estimate())
+                _settle(slot, estimate(one))
         return result
 
     def _make(self, call: Call, key: int, entry: Entry, *, is_known: bool) -> Any:
@@ -193,7 +193,7 @@ class MicroBatch:
             if call.target is None:
                 result = produced = _separate(result, call.leaves)
             tensors = list(filter(is_plain, leaves(produced)))
-            lesson = partial(self._state.examples.learn, key, sizes, describe(produced), is_pure=is_pure)
+            lesson = partial(self._state.examples.learn, key, Outputs(sizes, produced, keep_number), is_pure=is_pure)
         self._note_results(key, entry, tensors)
         with released(tensors):
             for slot, x in zip(entry.outputs, tensors, strict=True):
@@ -223,10 +223,9 @@ class MicroBatch:
             return result, False
         if before is None:
             return result, call.module is None or is_known
-        changed = next((place[0] for place, value in read_effects(call).items() if before.get(place) != value), None)
-        if changed is not None:
-            self._state.note_side_effect(changed)
-        return result, changed is None
+        if changed := find_changes(before, read_effects(call)):
+            self._state.note_side_effect(changed[0][0])
+        return result, not changed
 
     def _make_seeded(self, call: Call, key: int, start: Tensor | None) -> Any:
         may_draw = call.module is not None or self._state.draws.may_draw(key)  # (swapping generators takes time)
@@ -343,13 +342,13 @@ def _make_template(stand_in: Tensor) -> Tensor:
     return torch.empty((), dtype=stand_in.dtype, device=stand_in.device).expand(stand_in.shape)
 
 
-def _settle(slot: Slot, estimate: Tensor) -> None:
+def _settle(slot: Slot, value: Tensor) -> None:
     if (x := slot.tensor) is not None:
         release(x)
         if slot.initial is None:
-            swap_contents(x, estimate.clone())
+            swap_contents(x, value.clone())
         else:
-            x.detach().copy_(estimate.detach())
+            x.detach().copy_(value.detach())
 
 
 def _has_untracked_gradient(x: Tensor) -> bool:

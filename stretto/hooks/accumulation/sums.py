@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from ..script.gradients.tiled import parameters_of
+from ..intercept.patch import Function
+from ..script.gradients.tiled import are_zero, parameters_of
 from ..script.rank import Rank
-from ..shared.torch_internals import norm_all
 from ..step.controller import StepController
 from .micro_batch import MicroBatch
 
@@ -23,7 +23,8 @@ class OpenSum:
         expected: how many micro-batches the machines deal out. None if each computes all of them.
     """
 
-    def __init__(self, rank: Rank, controller: StepController, expected: int | None) -> None:
+    def __init__(self, rank: Rank, controller: StepController, expected: int | None, backward: Function) -> None:
+        self._backward = backward
         self._rank = rank
         self._controller = controller
         self._parameters = parameters_of(rank.optimizers)
@@ -50,12 +51,12 @@ class OpenSum:
             self._skipped[self.passes] = batch
         self.passes += 1
 
-    def close(self, backward: Callable[[Tensor], None]) -> None:
+    def close(self) -> None:
         """Give the parameters the gradients of all micro-batches."""
 
         def take_over(numbers: Sequence[int]) -> Any:
             for batch in filter(None, map(self._skipped.get, numbers)):
-                backward(batch.recompute())
+                self._backward(batch.recompute())
             return 0.0
 
         if self.plan is None and not self._rank.gradients.has_gradients:
@@ -106,9 +107,3 @@ def _take_gradients(parameters: list[Tensor]) -> list[tuple[Tensor, Tensor]]:
     for p, _ in held:
         p.grad = None
     return [(p, gradient.clone()) for p, gradient in held]  # (DDP may reuse their memory)
-
-
-def are_zero(gradients: list[Tensor]) -> bool:
-    if any(x.is_sparse or x.is_complex() or x.dtype == torch.float64 for x in gradients):
-        return False
-    return not torch.stack([x.to(gradients[0].device) for x in norm_all(gradients, torch.float32)]).any()

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
-from weakref import ref
+from collections.abc import Collection
 
-from torch import Tensor, nn
+from torch import Tensor
 
-from ..calls.call import Call, has_parameters, same_modes
+from ..calls.call import Call
+from ..calls.outputs import TensorExample
+from ..calls.tape import RecordedCall
 from ..calls.tracked import Lineage, Slot, Tracked, released, slot_of
-from ..calls.trees import leaves, map_leaves
 from ..shared.errors import UsageError
 from ..shared.torch_internals import count_writes, swap_contents
-from .examples import TensorExample
+from .examples import estimate
 from .randomness import drawing_from
 
 
@@ -20,14 +20,9 @@ class Entry:
     """A recorded call, with slots in place of its tracked tensors."""
 
     def __init__(self, call: Call, lineage: Lineage, generator_state: Tensor | None) -> None:
-        self._function = call.function
-        self._name = call.name
-        self._has_gradients = call.has_gradients
-        self._autocast = call.autocast
-        self._arguments = map_leaves(lambda x: slot_of(x) if type(x) is Tracked else x, call.arguments)
+        self._call = RecordedCall(call, lambda x: slot_of(x) if type(x) is Tracked else x)
         self._writes = [(x, count_writes(x)) for x in call.other_tensors]
         self._was_training = call.module is not None and call.module.training
-        self._module = refer_to(call.module)
         self.is_module = call.module is not None
         self.lineage = lineage
         self.generator_state = generator_state
@@ -39,36 +34,22 @@ class Entry:
     @property
     def is_unchanged(self) -> bool:
         """Whether the script has left its arguments and the mode of its module as they were."""
-        module = self._module()
+        module = self._call.find_module()
         has_mode = module is None or module.training == self._was_training
         return has_mode and all(count_writes(x) == writes for x, writes in self._writes)
 
     def run(self, values: dict[Slot, Tensor]) -> None:
         """Make the call, and add its results to ``values``."""
-        args, kwargs = map_leaves(lambda x: values[x] if type(x) is Slot else x, self._arguments)
-        if self.is_module and self._module() is None:
-            raise UsageError(
-                f"the script has deleted its {self._name}, and then reads an output that another machine has computed; "
-                "read it first"
-            )
-        args = (self._module(), *args) if self.is_module else args
-        with drawing_from(self.generator_state), same_modes(self._has_gradients, self._autocast):
-            result = self._function(*args, **kwargs)
-            if self.is_in_place:
-                return
-            # The model may keep the very tensors that it returns.
-            tensors = [x.view_as(x) for x in leaves(result) if isinstance(x, Tensor)]
+        with drawing_from(self.generator_state):  # Take views, since the model may keep the tensors that it returns.
+            tensors = self._call.make(lambda x: values[x] if type(x) is Slot else x, lambda x: x.view_as(x))
+        if self.is_in_place:
+            return
         if len(tensors) != len(self.outputs):
             raise UsageError(
-                f"{self._name} has returned {len(tensors)} tensors, but {len(self.outputs)} in all similar "
+                f"{self._call.name} has returned {len(tensors)} tensors, but {len(self.outputs)} in all similar "
                 "micro-batches, so the machines cannot skip each other's; add --divide epochs"
             )
         values.update(zip(self.outputs, tensors, strict=True))
-
-
-def refer_to(module: nn.Module | None) -> Callable[[], nn.Module | None]:
-    """``del model`` must free its memory. A criterion may exist only for its call."""
-    return ref(module) if module is not None and has_parameters(module) else lambda: module
 
 
 class Tape:
@@ -116,5 +97,5 @@ class Tape:
             for slot, example in zip(entry.outputs, entry.examples, strict=True):
                 values.pop(slot, None)
                 if not example.shape and slot.may_estimate:
-                    values[slot] = example.estimate()
+                    values[slot] = estimate(example)
         return values

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
 from itertools import count
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -12,10 +11,9 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor, nn
 
-from ..accumulation.examples import is_plain
 from ..shared.devices import accelerator_in_use
-from ..shared.torch_internals import has_hooks
-from .outputs import list_sizes
+from ..shared.torch_internals import has_hooks, has_parameters
+from .outputs import is_plain, list_sizes
 from .tracked import Tracked, slot_of
 from .trees import leaves, outline
 
@@ -66,20 +64,12 @@ def find_target(name: str, args: Any, kwargs: Any) -> Any:
     return args[0] if is_in_place and args else kwargs.get("out")
 
 
-def has_parameters(module: nn.Module) -> bool:
-    return next(nn.Module.parameters(module), None) is not None
-
-
-@contextmanager
-def same_modes(has_gradients: bool, autocast: Mapping[str, torch.dtype | None]) -> Iterator[None]:
-    """Inside, gradients and autocast are as they were for a :class:`Call`."""
-    with ExitStack() as modes:
-        modes.enter_context(torch.inference_mode(False))
-        modes.enter_context(torch.set_grad_enabled(has_gradients))
-        for kind, dtype in autocast.items():
-            if dtype is not None or torch.is_autocast_enabled(kind):
-                modes.enter_context(torch.autocast(kind, dtype, enabled=dtype is not None))
-        yield
+def is_ordinary(
+    loss: Any, /, grad_tensors: Any = None, retain_graph: Any = None, create_graph: Any = False, *rest: Any, **more: Any
+) -> bool:
+    """Return whether these arguments of ``torch.autograd.backward()`` only add the gradients of one loss."""
+    is_loss = isinstance(loss, Tensor) and loss.requires_grad and grad_tensors is None
+    return is_loss and all(x is None for x in (*rest, *more.values())) and not (retain_graph or create_graph)
 
 
 class Call:

@@ -1,55 +1,100 @@
-"""Reads what a forward pass might change in its modules. A machine that skipped it would miss that change."""
+"""Finds what a call changes besides returning its result. A machine that skipped the call would miss that.
+
+If ``forward()`` does ``self.calls += 1``, :func:`read_effects` has another summary for ``Model.calls`` afterward.
+"""
 
 from __future__ import annotations
 
 import random
-from collections import deque
-from typing import Any, Final
+from collections import UserDict, deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import is_dataclass
+from itertools import islice
+from typing import Any, Final, TypeVar
 
 import torch
 from torch import Tensor, nn
 
-from ..data.optional_numpy import HAS_NUMPY, np
-from ..script.model.modules import fingerprint
+from ..shared.optional_numpy import HAS_NUMPY, np
+from ..shared.parts import fingerprint
 from ..shared.torch_internals import NormBase, count_writes, own_buffers, own_parameters
 from .call import Call
 from .trees import leaves
 
-_SAMPLE: Final = 1 << 12
-_MOST_ITEMS: Final = 64
+K = TypeVar("K")
+SAMPLE_NUMEL: Final = 1 << 12
+"""The elements of each parameter that are compared. A pretrained model has hundreds of large ones."""
+# How far an attribute is compared. The values at one depth share the width and the elements.
+_DEPTH: Final = 3
+_WIDTH: Final = 1 << 13
+_NUMEL: Final = 1 << 20
 _OF_PYTORCH: Final = frozenset(vars(nn.Module()))
 
 
+def find_changes(before: Mapping[K, object], after: Mapping[K, object]) -> list[K]:
+    """Return the keys whose summaries differ, or are new."""
+    return [key for key, summary in after.items() if before.get(key) != summary]
+
+
+def summarize(
+    value: object, describe: Callable[[Any, int], Iterable[object]], list_fields: Callable[[Any], Collection[object]]
+) -> list[object]:
+    """Return the marks of a value and its parts. It goes level by level, so a long list hides no counter beside it.
+
+    Args:
+        describe: yields the marks of one part, of which it may read so many elements.
+        list_fields: returns the parts of an object that is no built-in container.
+    """
+
+    def list_parts(x: object) -> Collection[object]:
+        return x.values() if isinstance(x, dict) else x if isinstance(x, (list, tuple, deque)) else list_fields(x)
+
+    summary: list[object] = []
+    level = [value]
+    for _ in range(_DEPTH + 1):
+        summary += [mark for one in level for mark in describe(one, _NUMEL // len(level))]
+        groups = [parts for parts in map(list_parts, level) if parts]
+        level = [part for parts in groups for part in islice(parts, max(1, _WIDTH // len(groups)))]
+    return summary
+
+
 def read_effects(call: Call) -> dict[tuple[str, int], object]:
-    """Return the state of a call's module and of its arguments."""
-    assert call.module is not None
-    arguments = [(id(x), isinstance(x, Tensor) and count_writes(x)) for x in leaves(call.arguments)]
-    return {**read_state(call.module), (f"the arguments of {call.name}", 0): arguments}
-
-
-def read_state(model: nn.Module) -> dict[tuple[str, int], object]:
-    """Return a summary of each attribute, by its name and its module. A training does not read batch norm's."""
-    return {
-        (f"{type(module).__name__}.{name}", id(module)): _summarize(value)
-        for module in model.modules()
+    """Return a summary of a module's arguments and attributes, by name. A training does not read batch norm's."""
+    if call.module is None:
+        return {}
+    state = {
+        (f"{type(module).__name__}.{name}", id(module)): summarize(value, _describe, _list_fields) or None
+        for module in call.module.modules()
         if not isinstance(module, NormBase)
         for name, value in {**vars(module), **own_buffers(module), **own_parameters(module)}.items()
         if name not in _OF_PYTORCH
     }
+    arguments = [(id(x), isinstance(x, Tensor) and count_writes(x)) for x in leaves(call.arguments)]
+    return {**state, (f"the arguments of {call.name}", 0): arguments}
 
 
-def _summarize(value: Any) -> object:
+def list_values(batch: object) -> list[object]:
+    """Return its numbers, its texts, and fingerprints of its tensors. Images and other objects are left out."""
+    values = leaves(dict(batch) if isinstance(batch, Mapping) else batch)
+    return [fingerprint(x) if isinstance(x, Tensor) else x for x in values if isinstance(x, (Tensor, str, int, float))]
+
+
+def _list_fields(value: object) -> list[object]:
+    return list(getattr(value, "__dict__", {}).values()) if is_dataclass(value) or isinstance(value, UserDict) else []
+
+
+def _describe(value: Any, numel: int) -> Iterator[object]:
     if isinstance(value, (list, tuple, dict, deque)):
-        items = [*(value if isinstance(value, deque) else leaves(value))]
-        return len(items), [_summarize(item) for item in items[-_MOST_ITEMS:]]
-    if isinstance(value, Tensor):
-        return fingerprint(value, _SAMPLE)
-    if isinstance(value, torch.Generator):
-        return fingerprint(value.get_state())
-    if type(value) is random.Random:
-        return value.getstate()
-    if HAS_NUMPY and isinstance(value, np.random.Generator):
-        return repr(value.bit_generator.state)
-    if HAS_NUMPY and isinstance(value, np.random.RandomState):
-        return repr(value.get_state())
-    return repr(value) if type(value) in (int, float) else None
+        yield len(value)
+    elif isinstance(value, Tensor):
+        yield fingerprint(value, max(1, min(numel, SAMPLE_NUMEL)))
+    elif isinstance(value, torch.Generator):
+        yield fingerprint(value.get_state())
+    elif type(value) is random.Random:
+        yield value.getstate()
+    elif HAS_NUMPY and isinstance(value, np.random.Generator):
+        yield repr(value.bit_generator.state)
+    elif HAS_NUMPY and isinstance(value, np.random.RandomState):
+        yield repr(value.get_state())
+    elif type(value) in (int, float):
+        yield repr(value)

@@ -1,13 +1,68 @@
-"""Predicts the shapes of a call's results from the sizes of its arguments, by what earlier calls have shown."""
+"""Predicts the results of a call from the sizes of its arguments, by what earlier calls have returned."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import combinations
-from typing import TypeAlias
+from typing import Any, NamedTuple, TypeAlias
+
+import torch
+from torch import Tensor
+
+from .trees import leaves, map_leaves, outline
 
 Shape: TypeAlias = tuple[int, ...]
+
+
+def is_plain(x: Any) -> bool:
+    """Return whether a stand-in can take the place of this value."""
+    return type(x) is Tensor and x.layout is torch.strided and not (x.is_nested or x.is_quantized)
+
+
+def is_cache(x: object) -> bool:
+    """Return whether this is a cache of keys and values. Transformers returns one even in a training."""
+    return type(x).__module__.startswith("transformers.") and type(x).__name__.endswith("Cache")
+
+
+def can_imitate(result: Any) -> bool:
+    found = [x for x in leaves(result) if x is not None and not is_cache(x)]
+    return bool(found) and all(map(is_plain, found))
+
+
+class TensorExample(NamedTuple):
+    """What a call has returned, without its graph. ``values`` is as much of its data as was worth keeping."""
+
+    shape: Shape
+    dtype: torch.dtype
+    device: torch.device
+    requires_grad: bool
+    values: Any
+
+
+class Outputs:
+    """The result of a call, as an example for later ones. ``keep`` chooses the values that stay of each tensor.
+
+    Attributes:
+        form: equal for results that differ only in their sizes and values.
+    """
+
+    def __init__(self, sizes: Sequence[int], result: Any, keep: Callable[[Tensor], Any]) -> None:
+        found = filter(is_plain, leaves(result))
+        self.tensors = [TensorExample(tuple(x.shape), x.dtype, x.device, x.requires_grad, keep(x)) for x in found]
+        self.containers = map_leaves(is_plain, result)
+        self.form = outline(lambda x: (x.ndim, x.requires_grad) if is_plain(x) else None, result)
+        self.sizes = sizes
+        self.rules = ShapeRules(sizes, [x.shape for x in self.tensors])
+
+    def learn(self, later: Outputs) -> None:
+        """Keep only the rules that also fit a later result of the same form."""
+        self.rules.learn(later.sizes, [x.shape for x in later.tensors])
+
+    def fill(self, tensors: Iterable[Tensor]) -> Any:
+        """Return its containers with these tensors, and with None for anything else."""
+        waiting = iter(tensors)
+        return map_leaves(lambda is_tensor: next(waiting) if is_tensor else None, self.containers)
 
 
 def list_sizes(shape: Sequence[int]) -> list[int]:

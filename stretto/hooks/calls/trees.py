@@ -73,3 +73,7 @@ def outline(describe: Callable[[Any], object], tree: Any) -> object:
     if (items := _items(tree)) is None:
         return describe(tree)
     return type(tree), tuple((key, outline(describe, child)) for key, child in items)
+
+
+def list_tensors(tree: Any) -> list[Tensor]:
+    return [x for x in leaves(tree) if isinstance(x, Tensor)]

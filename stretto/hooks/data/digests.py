@@ -10,7 +10,7 @@ from typing import Any, Final
 import torch
 from torch.utils.data import ConcatDataset, Subset
 
-from .optional_numpy import HAS_NUMPY, np
+from ..shared.optional_numpy import HAS_NUMPY, np
 
 HEAD: Final = 8
 """An order is recognized by this number of its first samples or batches."""

@@ -1,27 +1,32 @@
-"""Notices one call of any module. The hook then removes itself, so that later calls pay nothing for it."""
+"""Notices the calls of all modules for a while. Later calls pay nothing for that."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 
 import torch
+from torch import nn
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 
 class ForwardWatch:
-    def __init__(self) -> None:
-        self._hook: RemovableHandle | None = None
+    """A hook on all modules. Without ``on_call``, it removes itself after the first call."""
+
+    def __init__(self, on_call: Callable[[nn.Module], None] | None = None) -> None:
+        self._on_call = on_call or (lambda _: self.stop())
+        self.hook: RemovableHandle | None = None
         self._has_seen = False
 
     def start(self) -> None:
         self.stop()
-        self._hook = register_module_forward_pre_hook(self._on_forward)
+        self.hook = register_module_forward_pre_hook(self._on_forward)
 
     def stop(self) -> bool:
         """Return whether a module was called since the start."""
-        hook = self._hook
-        self._hook = None
+        hook = self.hook
+        self.hook = None
         if hook is not None:
             with suppress(KeyError):  # (another thread was quicker)
                 hook.remove()
@@ -29,7 +34,7 @@ class ForwardWatch:
         self._has_seen = False
         return has_seen
 
-    def _on_forward(self, *_: object) -> None:
+    def _on_forward(self, module: nn.Module, _: object) -> None:
         if not torch.compiler.is_compiling():
-            self.stop()
+            self._on_call(module)
             self._has_seen = True

@@ -20,12 +20,13 @@ import torch
 from torch.utils.data import DataLoader
 
 from ..shared.counters import read_counters
+from ..shared.features import Feature
+from ..shared.optional_numpy import HAS_NUMPY, np
 from ..shared.unrecorded import unrecorded
 from ..step.controller import StepController
 from .checks.collators import find_dependence
 from .checks.probes import has_position
 from .lazy_batches import LazyBatch, LazyIterator, can_defer
-from .optional_numpy import HAS_NUMPY, np
 from .passes import Pass
 from .random_streams import RandomStreams
 from .sources import Source, Sources
@@ -99,8 +100,12 @@ class LazyLoading:
         finally:
             self._deferral = outer
 
+    @property
+    def leaves_out_batches(self) -> bool:
+        return Feature.MICRO_BATCHES in self._controller.division.features
+
     def explain(self, reason: str) -> None:
-        if reason not in self._reasons and self._controller.division.skips_batches:
+        if reason not in self._reasons and self.leaves_out_batches:
             self._reasons.add(reason)
             self._say(f"Each machine loads all batches, because {reason}.")
 
@@ -126,7 +131,7 @@ class LazyLoading:
         """Return an iterator that can become lazy."""
         is_due = self._may_begin(current, loader)
         may_train = (
-            current.divided and self._controller.division.plans_steps and self._controller.training.recipe.framework
+            current.divided and self._controller.division.is_in_lockstep and self._controller.training.recipe.framework
         )
         if not (is_due or may_train) or not can_defer(loader):
             return make_iterator()
@@ -180,7 +185,7 @@ class LazyLoading:
             deferral.batches = lazy.list_rest()
             return lazy
         # A slice is cut when its indices are read, so that must happen no earlier than it has to.
-        spacing = self._count_per_step(deferral) if self._controller.division.skips_batches else 1
+        spacing = self._count_per_step(deferral) if self.leaves_out_batches else 1
         is_wanted = partial(self._is_wanted, one.current, deferral)
         lazy = LazyIterator(one.inner, one.drawn, is_wanted, spacing, deferral.place)
         self._iterators.add(lazy)

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import torch
 
+from ..intercept import points
 from ..shared.unrecorded import unrecorded
 from .digests import content_digest, digest
 from .forward_watch import ForwardWatch
@@ -101,7 +102,6 @@ class DataProgress:
         self.samples = ""
         self.forwards = ForwardWatch()
         """Watches what the script does with the last batch of a pass that has not trained."""
-        self.batch_watchers: list[Callable[[Pass, object], None]] = []
         self._used: dict[Pass, None] = {}
         self.steps_per_batch = self.batches_per_step = 1
         self.has_other_data = False
@@ -123,8 +123,7 @@ class DataProgress:
         current.drew_with_gradients = torch.is_grad_enabled()
         current.thread = get_ident()
         self._used[current] = None
-        for watch in self.batch_watchers:
-            watch(current, batch)
+        points.BATCH.fire(current, batch)
 
     def on_training(self) -> None:
         """The script computes gradients or makes a step, so the passes that it has drawn from do not only read."""

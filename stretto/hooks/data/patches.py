@@ -1,16 +1,19 @@
-"""Changes ``DataLoader``, ``random_split``, Accelerate's loaders and torchdata's loader in place."""
+"""The handlers of ``DataLoader``, ``random_split``, Accelerate's loaders and torchdata's loader."""
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Callable, Iterator
-from functools import partial, wraps
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, get_worker_info
 
+from ..intercept import points
+from ..intercept.dispatch import Point
+from ..intercept.patch import Function, replace
+from ..shared.features import Feature
 from ..shared.import_watch import fall_back, when_imported
 from ..shared.seeds import derive_seed
 from ..shared.unrecorded import unrecorded
@@ -28,11 +31,10 @@ def install(loaders: Loaders, say: Callable[[str], None]) -> None:
     patches.patch_pytorch()
     when_imported("accelerate.data_loader", fall_back(patches.patch_accelerate, say))
     when_imported("fastai.data.load", fall_back(partial(patch_fastai, loaders), say))
-    when_imported("torchdata.stateful_dataloader", lambda module: patches.patch_loader(module.StatefulDataLoader))
 
 
 class _Patches:
-    """Each replacement gets the original function as its first argument."""
+    """The handlers that divide the loaders of one process."""
 
     def __init__(self, loaders: Loaders) -> None:
         self._loaders = loaders
@@ -42,60 +44,42 @@ class _Patches:
         """Those that Accelerate's seedable samplers have on one machine, and so with shared steps."""
         self._given_generators = WeakSet[RandomSampler]()
         """The samplers that have no generator on one machine. The division may be open when they are prepared."""
-        self._subclasses = WeakSet[type]()
+        self._separated_fetchers = WeakSet[Any]()
 
-    def _wrap(self, original: Callable[..., Any], replacement: Callable[..., Any]) -> Callable[..., Any]:
-        @unrecorded
-        @wraps(original)
-        def patched(*args: Any, **kwargs: Any) -> Any:
-            return replacement(original, *args, **kwargs) if self._loaders.are_followed() else original(*args, **kwargs)
-
-        return patched
-
-    def _replace(self, owner: object, name: str, replacement: Callable[..., Any]) -> None:
-        setattr(owner, name, self._wrap(getattr(owner, name), replacement))
+    @unrecorded
+    def _if_followed(self, handler: Function, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
+        return handler(proceed, *args, **kwargs) if self._loaders.are_followed() else proceed(*args, **kwargs)
 
     # PyTorch and torchdata
 
     def patch_pytorch(self) -> None:
-        self.patch_loader(DataLoader)
-        self._replace(DataLoader, "__len__", lambda own, loader: self._loaders.length(loader, own(loader)))
-        self._replace(
-            DataLoader, "_get_iterator", lambda own, loader: self._loaders.iterator(loader, partial(own, loader))
-        )
-        whole = vars(DataLoader)["_index_sampler"].fget
-        divided = self._wrap(whole, lambda own, loader: self._loaders.index_sampler(loader, own(loader)))
-        setattr(DataLoader, "_index_sampler", property(divided))  # noqa: B010
-        self._replace(vars(torch.utils.data.dataloader)["_BaseDataLoaderIter"], "__init__", self._construct_iterator)
-        self._patch_fetching()
-        self._replace(torch.utils.data.dataset, "random_split", self._random_split)
-        torch.utils.data.random_split = torch.utils.data.dataset.random_split
+        loaders = self._loaders
+        handlers: dict[Point, Function] = {
+            points.LOADER_INIT: self._construct,
+            points.LOADER_ITER: self._iterate,
+            points.LOADER_LEN: lambda own, loader: loaders.length(loader, own(loader)),
+            points.OWN_LOADER_LEN: self._own_length,
+            points.INDEX_SAMPLER: lambda own, loader: loaders.index_sampler(loader, own(loader)),
+            points.GET_ITERATOR: lambda own, loader: loaders.iterator(loader, partial(own, loader)),
+            points.ITERATOR_INIT: self._construct_iterator,
+            points.NEXT_BATCH: lambda own, iterator: loaders.slices.receive(own(iterator)),
+            points.RANDOM_SPLIT: self._random_split,
+        }
+        for point, handler in handlers.items():
+            point.set(Feature.DATA, partial(self._if_followed, handler))
+        points.FETCH.set(Feature.DATA, self._fetch)  # (also in data workers)
 
-    def _patch_fetching(self) -> None:
-        names = vars(torch.utils.data.dataloader)
-        fetcher = vars(names["_utils"].fetch)["_MapDatasetFetcher"]
-        load = fetcher.fetch
-        separated = weakref.WeakSet[Any]()
-
-        def fetch_slice(one: Any, indices: Any) -> Any:
-            if isinstance(indices, SliceIndices) and get_worker_info() is not None and one not in separated:
-                separated.add(one)
-                separate_worker(self._loaders.seat.machine)
-            return fetch(load, one, indices)
-
-        setattr(fetcher, "fetch", fetch_slice)  # noqa: B010  (also in data workers)
-        self._replace(names["_BaseDataLoaderIter"], "__next__", lambda own, one: self._loaders.slices.receive(own(one)))
-
-    def patch_loader(self, loader_class: type) -> None:
-        self._replace(loader_class, "__init__", self._construct)
-        self._replace(loader_class, "__iter__", self._iterate)
+    def _fetch(self, proceed: Function, fetcher: Any, indices: Any) -> Any:
+        if isinstance(indices, SliceIndices) and get_worker_info() and fetcher not in self._separated_fetchers:
+            self._separated_fetchers.add(fetcher)
+            separate_worker(self._loaders.seat.machine)
+        return fetch(proceed, fetcher, indices)
 
     def _construct(self, original: Callable[..., None], loader: Any, /, *args: Any, **kwargs: Any) -> None:
         original(loader, *args, **kwargs)
         self._loaders.add(loader)
-        if (kind := type(loader)).__len__ is not DataLoader.__len__ and kind not in self._subclasses:
-            self._subclasses.add(kind)
-            self._replace(kind, "__len__", self._own_length)
+        if type(loader).__len__ is not DataLoader.__len__:
+            points.OWN_LOADER_LEN.add_target(type(loader), "__len__")
 
     def _own_length(self, original: Callable[..., int], loader: DataLoader[Any]) -> int:
         """An endless loader may be asked for its length before it makes its iterator."""
@@ -136,9 +120,9 @@ class _Patches:
     # Accelerate
 
     def patch_accelerate(self, module: Any) -> None:
-        self._replace(module, "prepare_data_loader", self._prepare)
-        self._replace(module.DataLoaderShard, "__iter__", self._iterate_prepared)
-        self._replace(module.DataLoaderDispatcher, "__iter__", self._iterate_prepared)
+        replace(module, "prepare_data_loader", partial(self._if_followed, self._prepare))
+        replace(module.DataLoaderShard, "__iter__", partial(self._if_followed, self._iterate_prepared))
+        replace(module.DataLoaderDispatcher, "__iter__", partial(self._if_followed, self._iterate_prepared))
 
     def _prepare(self, original: Callable[..., Any], /, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
         """Accelerate gives the sampler a generator only with several ranks. Machines with one need the same order."""

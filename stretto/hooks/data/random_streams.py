@@ -23,10 +23,10 @@ import torch
 from torch import Tensor
 
 from ..shared.devices import accelerator_in_use
+from ..shared.optional_numpy import HAS_NUMPY, np
 from ..shared.seeds import derive_seed
 from ..shared.torch_internals import count_ranks
 from ..step.training import ScriptTraining
-from .optional_numpy import HAS_NUMPY, np
 from .thread_generator import ThreadGenerator
 
 _WORD: Final = 1 << 32

@@ -7,23 +7,22 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
-import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
 from ..messages.data import DataOrder, DataState, Shortfall
-from ..settings import Options, Settings
+from ..settings import Settings
 from ..shared.recipes import Recipe
 from ..shared.seeds import derive_seed
 from ..shared.shortcut_use import Shortcuts
-from ..shared.torch_internals import has_process_group
+from ..shared.torch_internals import count_ranks
 from ..step.controller import StepController
 from . import patches
 from .bookmark import Bookmark
 from .checks.choices import ChoiceChecks
 from .checks.collators import SlicedCollators
 from .checks.comparisons import Comparisons
-from .checks.notes import Notes
+from .checks.notes import DataWarnings
 from .checks.probes import has_position
 from .checks.resumes import ResumeChecks
 from .lazy_batches import can_defer
@@ -41,49 +40,20 @@ from .watch import Watch
 
 
 class RankData:
-    """The data of one rank.
+    """The data of one rank. ``say`` prints a line."""
 
-    Args:
-        machine: the number of this machine, from 0.
-        machines: the number of machines.
-        seed: equal on all machines, for scripts without a seed.
-        choice: the text of ``--data``.
-        say: prints a line.
-        is_trusted: the option ``--trust-data``.
-        shares: the parts of the data, by machine; empty if they are equal.
-        controller: says whether the machines share steps; None divides epochs.
-        keeps_shuffle: whether shared steps keep the script's shuffle.
-        demands_orders: see :class:`RandomStreams`.
-        fills_shares: see :attr:`Seat.fills`.
-    """
-
-    def __init__(
-        self,
-        machine: int,
-        machines: int,
-        seed: int,
-        choice: str,
-        say: Callable[[str], None],
-        *,
-        is_trusted: bool = False,
-        shares: tuple[int, ...] = (),
-        controller: StepController | None = None,
-        keeps_shuffle: bool = True,
-        demands_orders: bool = False,
-        fills_shares: bool = False,
-        shortcuts: Shortcuts | None = None,
-    ) -> None:
-        self.shortcuts = shortcuts or Shortcuts()
-        self._seed = seed
+    def __init__(self, settings: Settings, say: Callable[[str], None]) -> None:
+        options = settings.options
+        is_trusted = options.trusts_data
+        self.shortcuts = Shortcuts(settings.shortcut_file, settings.disabled_shortcuts)
+        self._seed = options.seed
         self._say = say
-        self._choice = choice if machines > 1 else "own"
-        self.controller = controller or StepController(
-            Settings(machine=machine, machines=machines, options=Options(), address="")
-        )
-        shard = Turns(machine, shares or [1] * machines)
-        training = self.controller.training if keeps_shuffle else None
-        streams = RandomStreams(machine, training, demands_orders=demands_orders)
-        self._seat = Seat(machine, machines, streams, shard, self.controller, fills_shares)
+        self._choice = options.data if settings.machines > 1 else "own"
+        self.controller = StepController(settings)
+        shard = Turns(settings.machine, settings.shares or [1] * settings.machines)
+        training = self.controller.training if settings.keeps_shuffle else None
+        streams = RandomStreams(settings.machine, training, demands_orders=options.gradient_bits is not None)
+        self._seat = Seat(settings.machine, settings.machines, streams, shard, self.controller, settings.fills_shares)
         self._sources = Sources(self._choice, self._seat.streams)
         self._progress = DataProgress()
         self._evaluated = 0
@@ -94,29 +64,11 @@ class RankData:
         """Called on all ranks when the script asks the training pass for a batch after its last one."""
         self._watch = Watch(self._seat, self._sources, self._progress)
         self.shuffle = ShuffleState(self._seat, self._progress, self._watch)
-        say = Notes(say).say_once
+        say = DataWarnings(say).say_once
         self._choices = ChoiceChecks(self._seat, self._sources, self._progress, say, is_trusted=is_trusted)
         self._resumes = ResumeChecks(self._seat, self._progress, self._bookmark, say, is_trusted=is_trusted)
         self.comparisons = Comparisons(self._seat, self._progress, say, is_trusted=is_trusted)
         self.collators = SlicedCollators(self._seat.streams)
-
-    @classmethod
-    def from_settings(cls, settings: Settings, say: Callable[[str], None]) -> RankData:
-        seat = (settings.machine, settings.machines)
-        options = settings.options
-        return cls(
-            *seat,
-            options.seed,
-            options.data,
-            say,
-            is_trusted=options.trusts_data,
-            shares=settings.shares,
-            controller=StepController(settings),
-            keeps_shuffle=settings.keeps_shuffle,
-            demands_orders=options.gradient_bits is not None,
-            fills_shares=settings.fills_shares,
-            shortcuts=Shortcuts(settings.shortcut_file, settings.disabled_shortcuts),
-        )
 
     def install(self, *, parent_has_optimizer: bool = False) -> None:
         """Seed this process like its counterparts on the other machines, and patch the loaders.
@@ -152,10 +104,6 @@ class RankData:
             recipe, has_told_length=self.has_divided_loader or self._progress.steps > 0
         )
         self.name_training(loader)
-
-    def watch_batches(self, callback: Callable[[Pass, object], None]) -> None:
-        """Show it each batch before the script gets that."""
-        self._progress.batch_watchers.append(callback)
 
     def load_whole_batch(self, current: Pass) -> Any:
         """Return the batch from which the latest one of this pass was cut; None if only its loader can make that."""
@@ -261,8 +209,7 @@ class RankData:
     @property
     def recipe(self) -> Recipe:
         """The framework's recipe, with what the training loader has shown."""
-        ranks = torch.distributed.get_world_size() if has_process_group() else 1  # noqa: TID251
-        recipe = replace(self.controller.training.recipe, ranks=ranks)
+        recipe = replace(self.controller.training.recipe, ranks=count_ranks())
         if (current := self._progress.leading or self._progress.latest) is None:
             return recipe
         return self.slices.complete(replace(recipe, batch_size=current.batch_size or recipe.batch_size), current.source)

@@ -43,7 +43,7 @@ class Seat:
     @property
     def has_shard(self) -> bool:
         """Whether the training loader yields only a part of each epoch."""
-        return self.controller.division.shards_epochs
+        return not self.controller.division.is_in_lockstep
 
     @property
     def fills(self) -> bool:

@@ -14,8 +14,8 @@ from typing import Any
 import torch
 
 from ..shared.devices import accelerator_in_use
+from ..shared.optional_numpy import HAS_NUMPY, np
 from ..shared.reasons import Cause, because
-from .optional_numpy import HAS_NUMPY, np
 from .passes import DataProgress, Pass
 from .shards import Seat
 from .watch import Watch

@@ -12,12 +12,12 @@ from typing import Any, Final, NamedTuple
 
 from torch import Tensor
 
+from ..shared.optional_numpy import HAS_NUMPY, np
 from ..shared.recipes import Recipe
 from ..shared.shortcut_use import Shortcuts
 from ..shared.shortcuts import SLICING
 from ..step.controller import StepController
 from .empty_slices import SliceIndices, Substitute
-from .optional_numpy import HAS_NUMPY, np
 from .orders import Order
 from .passes import DataProgress, Pass
 from .shards import delegate_state
@@ -27,7 +27,7 @@ _UNDER_WAY: Final = 4096
 """No loader reads so many batches ahead."""
 
 
-class Verdict(NamedTuple):
+class LossVerdict(NamedTuple):
     """What the test of the loss has found. Batch norm needs ``least_samples`` in a slice."""
 
     may_cut: bool = True
@@ -49,14 +49,18 @@ class Slices:
         self._places: dict[int, tuple[list[float | None], int]] = {}  # Of the recent slices, by their keys.
         self._key = 0
         self._keeps_next_whole = False
-        self.verdict = Verdict()
+        self.verdict = LossVerdict()
         self.find_recorded_sizes: Callable[[int], list[int]] = lambda _: []
         """Returns those of the slices of a replayed step. The script may count their samples."""
 
     @property
+    def are_cut(self) -> bool:
+        return self._controller.division.cut is not None
+
+    @property
     def read_ahead(self) -> int:
         """The most steps by which a loader has been ahead of the script."""
-        if not self._controller.division.cuts_batches:
+        if not self.are_cut:
             return 0
         return -(-self._batches_ahead // self._batches_per_step) * self._progress.steps_per_batch
 
@@ -75,7 +79,7 @@ class Slices:
 
     def cut(self, source: Source, batches: Any, order: Order) -> Any:
         """Return a batch sampler with the slices of these ``batches``."""
-        if self._controller.division.shards_epochs:
+        if not self._controller.division.is_in_lockstep:
             return batches
         return _Sampler(batches, partial(self._cut, source, order))
 
@@ -119,7 +123,7 @@ class Slices:
             return []  # The script repeats batches that it has kept, as itertools.cycle() does.
         end = 0 if current is None else current.discarded + current.drawn
         found = [] if current is None else current.order.slices[end - count : end]
-        return found if len(found) == count and self._controller.division.cuts_batches else []
+        return found if len(found) == count and self.are_cut else []
 
     def _is_long_past(self, current: Pass) -> bool:
         return self._progress.steps - current.last_step > self._progress.steps_per_batch
@@ -133,15 +137,14 @@ class Slices:
         recipe = self._controller.training.recipe
         may_cut = (recipe.is_known or self.verdict.may_cut) and not self._keeps_next_whole
         self._keeps_next_whole = False
-        if not (
-            self._controller.division.cuts_batches and source.trains and may_cut and self._shortcuts.begin(SLICING)
-        ):
+        cut = self._controller.division.cut
+        if cut is None or not (source.trains and may_cut and self._shortcuts.begin(SLICING)):
             order.slices.append(None)
             order.sizes.append(len(batch))
             return batch
         step = self._controller.counter.current_step + ahead
         part = self._controller.orders.assignment_for(step, recipe.micro_batches)
-        own = self._controller.division.cut(part, len(batch), size, number)
+        own = cut(part, len(batch), size, number)
         order.wholes[len(order.slices)] = batch
         order.wholes.pop(len(order.slices) - _UNDER_WAY, None)
         order.slices.append(len(own) / len(batch))

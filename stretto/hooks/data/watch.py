@@ -11,7 +11,7 @@ from .sources import Source, Sources
 
 def withholds(seat: Seat, source: Source) -> bool:
     """Return whether a divided pass over this source lacks samples."""
-    return seat.has_shard or (seat.controller.division.cuts_batches and source.trains)
+    return seat.has_shard or (seat.controller.division.cut is not None and source.trains)
 
 
 class Watch:

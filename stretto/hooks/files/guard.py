@@ -7,27 +7,25 @@ programs write, so ``hooks/restarted_files.py`` adds the writers of PyTorch, saf
 from __future__ import annotations
 
 import os
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from ..encoding import decode_field
+from ..intercept import points
 from ..shared.errors import UsageError
+from ..shared.features import Feature
 from .config import CACHES, SYSTEM_FOLDERS, UndoConfig
 from .first_start import FirstStart
 from .shared_paths import share_paths
-from .undo_log import UndoLog, detach, walk_files
-
-_EVENTS: Final = frozenset({"open", "os.truncate", "os.remove", "os.rename"})
-_RECORDED_EVENTS: Final = frozenset({"open", "os.mkdir", "os.rmdir", "os.remove", "os.rename"})
+from .undo_log import UndoLog, detach, resolve, walk_files
 
 
 class FileGuard:
-    """The audit hook of one process.
+    """The handlers that protect earlier files from one process.
 
     Attributes:
         since: files from before this time are protected.
@@ -48,10 +46,8 @@ class FileGuard:
         self._paused_threads: set[int] = set()
 
     def install(self) -> None:
-        """Begin to watch. An audit hook slows Python a little, and cannot be removed, so call it only when needed."""
-        if not self._is_installed:
-            self._is_installed = True
-            sys.addaudithook(self._on_event)
+        self._is_installed = True
+        points.AUDIT.set(Feature.FILE_GUARD, self._on_event)
 
     def end_setup(self) -> None:
         """Call it when the script has an optimizer. Until then, it may prepare its data anew."""
@@ -68,7 +64,7 @@ class FileGuard:
             self._paused_threads -= thread
 
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event not in _EVENTS or threading.get_ident() in self._paused_threads:
+        if threading.get_ident() in self._paused_threads:
             return
         match event, arguments:
             case "open", (name, _, flags) if flags & os.O_TRUNC:
@@ -78,19 +74,19 @@ class FileGuard:
             case "os.truncate", (name, _):
                 self.before_write(name, keeps_content=True)
             case "os.remove", (name, folder):
-                self._before_removal(_resolve(name, folder))
+                self._before_removal(resolve(name, folder))
             case "os.rename", (source, target, source_folder, target_folder):
-                self._before_removal(_resolve(source, source_folder))
-                self._before_removal(target := _resolve(target, target_folder))
+                self._before_removal(resolve(source, source_folder))
+                self._before_removal(target := resolve(target, target_folder))
                 if self.log.config.protects_all:
                     self.log.note_rename(target)
 
     def record_first_start(self) -> None:
         """Begin to tell :attr:`first_start` of each change."""
-        sys.addaudithook(self._on_recorded_event)
+        points.AUDIT.set(Feature.FIRST_START, self._on_recorded_event)
 
     def _on_recorded_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event not in _RECORDED_EVENTS or threading.get_ident() in self._paused_threads:
+        if threading.get_ident() in self._paused_threads:
             return
         start = self.first_start
         match event, arguments:
@@ -105,9 +101,9 @@ class FileGuard:
             case "os.remove", (name, folder):
                 self._record(start.before_removal, name, folder)
             case "os.rename", (source, target, source_folder, target_folder):
-                if start.new_files.has(source := _resolve(source, source_folder)):
+                if start.new_files.has(source := resolve(source, source_folder)):
                     self._record(start.before_creation, target, target_folder)
-                for path in (*walk_files(source), _resolve(target, target_folder)):
+                for path in (*walk_files(source), resolve(target, target_folder)):
                     self._record(start.before_change, path)
 
     def _record_write(self, name: object) -> None:
@@ -118,7 +114,7 @@ class FileGuard:
 
     def _record(self, note: Callable[[Path], None], name: object, folder_descriptor: int = -1) -> None:
         if self.log.config.lists_new_files and isinstance(name, (str, bytes, os.PathLike)):
-            path = _resolve(name, folder_descriptor)
+            path = resolve(name, folder_descriptor)
             if not self._is_cache(path):
                 with self.paused():
                     note(path)
@@ -176,12 +172,6 @@ class FileGuard:
         if not path.is_relative_to(root) and str(path).startswith(SYSTEM_FOLDERS):
             return True
         return any(part.startswith(CACHES) for part in os.path.relpath(path, root).split(os.sep))
-
-
-def _resolve(name: Any, folder_descriptor: int) -> Path:
-    """Return the absolute path of a name, which may be that of a link."""
-    named = Path(f"/proc/self/fd/{folder_descriptor}" if folder_descriptor >= 0 else "", os.fsdecode(name))
-    return Path(os.path.realpath(named.parent), named.name)
 
 
 @cache

@@ -9,23 +9,23 @@
 
 from __future__ import annotations
 
-import builtins
-import io
 import os
-import pathlib
 import shutil
 import stat
 import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import cache, partial, wraps
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final
 
+from ..intercept import points
+from ..intercept.patch import Function
+from ..shared.features import Feature
 from .config import CACHES, SYSTEM_FOLDERS, SharingConfig
 from .notes import Note, Notes
-from .undo_log import walk_files
+from .undo_log import resolve, walk_files
 from .versions import Versions, keep_mode, link, temporary_beside
 
 _FILE_ERRORS: Final = ("FileExistsError", "BlockingIOError", "EOFError", "UnpicklingError", "JSONDecodeError")
@@ -50,24 +50,20 @@ class SharedPaths:
         self.is_training = False
 
     def install(self) -> None:
-        for name in ("remove", "unlink", "rmdir"):
-            _replace(os, name, partial(self._change, self._remove))
-        _replace(shutil, "rmtree", partial(self._change, self._remove_tree))
-        _replace(os, "mkdir", partial(self._change, self._make_folder))
-        for name in ("rename", "replace"):
-            _replace(os, name, partial(self._change, self._rename))
-        for owner, name in ((os.path, "exists"), (os.path, "isfile"), (Path, "exists"), (Path, "is_file")):
-            _replace(owner, name, self._exists)
-        _replace(io, "open", self._open)
-        builtins.open = io.open
-        sys.addaudithook(self._on_event)
+        points.REMOVE.set(Feature.SHARED_PATHS, partial(self._change, self._remove))
+        points.RMTREE.set(Feature.SHARED_PATHS, partial(self._change, self._remove_tree))
+        points.MKDIR.set(Feature.SHARED_PATHS, partial(self._change, self._make_folder))
+        points.RENAME.set(Feature.SHARED_PATHS, partial(self._change, self._rename))
+        points.EXISTS.set(Feature.SHARED_PATHS, self._exists)
+        points.OPEN.set(Feature.SHARED_PATHS, self._open)
+        points.AUDIT.set(Feature.SHARED_PATHS, self._on_event)
 
-    def _change(self, change: Callable[..., None], original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    def _change(self, change: Callable[..., None], proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
         is_relative = any(key.endswith("dir_fd") and value is not None for key, value in kwargs.items())
         if not args or is_relative or (path := self._find_result(args[0])) is None:
-            return original(*args, **kwargs)
+            return proceed(*args, **kwargs)
         with self._turn():
-            return change(lambda: original(*args, **kwargs), path, *args[1:], *kwargs.values())
+            return change(lambda: proceed(*args, **kwargs), path, *args[1:], *kwargs.values())
 
     def _find_result(self, name: object, *, follows_link: bool = False) -> Path | None:
         """Return the absolute path, unless it is that of a cache, a lock or a device, or this class itself asks."""
@@ -75,7 +71,7 @@ class SharedPaths:
             return None
         if os.fsdecode(name).startswith(SYSTEM_FOLDERS):  # (/dev/stdout may lead to a file)
             return None
-        path = Path(os.path.realpath(os.fsdecode(name))) if follows_link else _resolve(name)
+        path = Path(os.path.realpath(os.fsdecode(name))) if follows_link else resolve(name)
         is_special = str(path).startswith(SYSTEM_FOLDERS) or any(part.startswith(CACHES) for part in path.parts)
         return None if is_special or path.suffix == ".lock" or not os.path.isdir(self._config.folder) else path
 
@@ -118,7 +114,11 @@ class SharedPaths:
 
     # Reading
 
-    def find_own(self, name: Any) -> Any:
+    def load(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
+        named = {key: self._find_own(kwargs[key]) for key in ("f", "filename") if key in kwargs}
+        return proceed(*map(self._find_own, args[:1]), *args[1:], **kwargs | named)
+
+    def _find_own(self, name: Any) -> Any:
         """Return the name under which this copy reads a file."""
         path = self._find_result(name, follows_link=True)
         if path is None or not self._notes.has(path):
@@ -138,9 +138,9 @@ class SharedPaths:
     def _is_outdated(self, note: Note) -> bool:
         return self._copy in note.replayed and not self.is_behind()
 
-    def _exists(self, original: Callable[..., bool], /, *args: Any, **kwargs: Any) -> bool:
+    def _exists(self, proceed: Callable[..., bool], /, *args: Any, **kwargs: Any) -> bool:
         """Hide a log that only other copies have begun, since a script writes its header only into a new one."""
-        if not (exists := original(*args, **kwargs)) or not args or self._config.is_restart:
+        if not (exists := proceed(*args, **kwargs)) or not args or self._config.is_restart:
             return exists
         path = self._find_result(args[0], follows_link=True)
         if path is None or not self._notes.has(path):
@@ -152,20 +152,20 @@ class SharedPaths:
 
     # Writing
 
-    def _open(self, original: Callable[..., Any], /, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+    def _open(self, proceed: Function, /, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         path = None if kwargs.get("opener") else self._find_result(file, follows_link=True)
         writes = "w" in mode or "a" in mode
         if path is None or "x" in mode or not (_is_replaceable(path) if writes else self._notes.has(path)):
-            return original(file, mode, *args, **kwargs)
+            return proceed(file, mode, *args, **kwargs)
         with self._turn():
             if writes:
                 with self._notes.editing(path) as note:
                     place = self._begin_anew(note) if "w" in mode else self._find_log(note)
             else:
                 place = Path(self._find_readable(path) or path)
-            opened = original(file if place in (path, None) else place, mode, *args, **kwargs)
+            opened = proceed(file if place in (path, None) else place, mode, *args, **kwargs)
         buffer = getattr(opened, "buffer", opened)
-        raw = getattr(buffer, "raw", buffer)
+        raw: Any = getattr(buffer, "raw", buffer)
         raw.name = os.fspath(file)
         if place is None:
             raw.write = self._make_writer(path, opened.fileno())
@@ -290,7 +290,7 @@ class SharedPaths:
             (os.rmdir if _is_folder(path) else os.unlink)(path)
 
     def _rename(self, perform: Callable[[], None], source: Path, name: Any, *_: object) -> None:
-        target = _resolve(name)
+        target = resolve(name)
         if source == target or not target.parent.is_dir() or (_is_folder(target) and source.is_file()):
             perform()
             return
@@ -343,27 +343,6 @@ class SharedPaths:
                 sys.audit("os.rename", source, target, -1, -1)  # (for the other hooks that follow the script's files)
             link(own, place)
         self._remove(source.unlink, source)
-
-
-def _replace(owner: Any, name: str, replacement: Callable[..., Any]) -> None:
-    original = getattr(owner, name)
-
-    @wraps(original)
-    def shared(*args: Any, **kwargs: Any) -> Any:
-        return replacement(original, *args, **kwargs)
-
-    if not isinstance(owner, type):
-        shared.__module__ = owner.__name__  # (for pickle)
-    setattr(owner, name, shared)
-    if original in os.supports_dir_fd:
-        os.supports_dir_fd.add(shared)
-    if hasattr(accessor := getattr(pathlib, "_normal_accessor", None), name):  # Python 3.10
-        setattr(accessor, name, shared)
-
-
-def _resolve(name: Any) -> Path:
-    named = Path(os.fsdecode(name))
-    return Path(os.path.realpath(named.parent), named.name)
 
 
 def _is_folder(path: Path) -> bool:

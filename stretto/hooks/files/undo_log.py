@@ -8,9 +8,10 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from glob import iglob
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from .config import UndoConfig
+from .versions import temporary_beside
 
 ARCHIVE: Final = ".before-restart"
 """The folder in which the user finds the originals that were not put back."""
@@ -119,6 +120,12 @@ class UndoLog:
         shutil.rmtree(self.config.folder, ignore_errors=True)
 
 
+def resolve(name: Any, folder_descriptor: int = -1) -> Path:
+    """Return the absolute path of a name, which may be that of a link."""
+    named = Path(f"/proc/self/fd/{folder_descriptor}" if folder_descriptor >= 0 else "", os.fsdecode(name))
+    return Path(os.path.realpath(named.parent), named.name)
+
+
 def walk_files(path: Path) -> Iterator[Path]:
     """Yield the regular files and the links at or below a path. No link is followed."""
     if os.path.islink(path) or os.path.isfile(path):
@@ -174,12 +181,9 @@ def move_file(source: Path, target: Path) -> None:
 
 def _copy(source: Path, target: Path) -> None:
     """Let the target appear whole or not at all."""
-    partial = target.with_name(f".stretto-partial-{os.getpid()}")
-    try:
-        shutil.copy2(source, partial, follow_symlinks=False)
-        partial.replace(target)
-    finally:
-        partial.unlink(missing_ok=True)
+    with temporary_beside(target) as unfinished:
+        shutil.copy2(source, unfinished, follow_symlinks=False)
+        unfinished.replace(target)
 
 
 def detach(path: Path, *, keeps_content: bool) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ..data import RankData
+from ..data.rank_data import RankData
 from ..script.rank import Rank
 from ..settings import Settings
 from ..shared.import_watch import fall_back, when_imported

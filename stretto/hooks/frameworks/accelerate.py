@@ -17,22 +17,22 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
-import torch
-from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import IterableDataset
 
 from ..data.digests import length_of
 from ..data.lazy_batches import load
 from ..data.random_streams import is_main_thread
 from ..data.sources import sampler_of
+from ..intercept import points
+from ..intercept.patch import replace
 from ..script.gradients.tiled import parameters_of
 from ..shared.errors import UsageError
+from ..shared.features import Feature
 from ..shared.reasons import Cause, because
 from ..shared.recipes import Recipe
 from ..shared.torch_internals import count_writes
 from ..shared.unrecorded import unrecorded
 from .context import AdapterContext, MicroBatchQueue, counts_batches_itself
-from .patching import replace
 
 _NAME: Final = "Accelerate"
 # The script asks Accelerate whether to step through ``optimizer.step()`` or ``sync_gradients``.
@@ -100,13 +100,13 @@ class AccelerateAdapter:
         replace(kind, "unscale_gradients", self._reduce_first)  # (Accelerate's clipping calls it)
         asks = kind.sync_gradients
         kind.sync_gradients = asks.getter(partial(self._read_sync, asks.fget))
-        replace(LRScheduler, "step", partial(self._note_call, _OTHER))
+        points.SCHEDULER_STEP.set(Feature.FRAMEWORKS, partial(self._note_call, _OTHER))
         for name in (*_SAVING, *_ENDING):
             replace(kind, name, partial(self._sync_first, name))
         kind.save_state = unrecorded(kind.save_state)  # (a replay leaves it out)
         for loader in (loaders.DataLoaderShard, loaders.DataLoaderDispatcher):
             replace(loader, "__iter__", self._iterate)
-        self._context.rank.add_step_callback(self._on_step)
+        points.STEP_END.set(Feature.FRAMEWORKS, self._on_step)
 
     def _construct(self, original: Callable[..., None], accelerator: Any, /, *args: Any, **kwargs: Any) -> None:
         original(accelerator, *args, **kwargs)
@@ -194,15 +194,15 @@ class AccelerateAdapter:
         self._events = None
         if events is None or self._controller.training.recipe.framework != _NAME:
             return
-        if self._clips_early and self._controller.division.plans_steps:
+        if self._clips_early and self._controller.division.is_in_lockstep:
             self._controller.training.note_deviation(because(Cause.CLIPS_EARLY))
         # Several optimizers may take turns by the number of the batch, which the loop would count wrongly.
         optimizers = vars(self._accelerator).get("_optimizers", ())
         take_turns = len(optimizers) > 1 and 0 < len(self._stepped) < len(optimizers)
         if _REGULAR_STEP.fullmatch(events) and self._accelerator.gradient_state.sync_gradients and not take_turns:
-            self._is_sharing = self._controller.division.plans_steps
+            self._is_sharing = self._controller.division.is_in_lockstep
             if self._is_sharing and not self._controller.syncs.has_synced:
-                replace(torch.nn.Module, "state_dict", self._read_weights)
+                points.STATE_DICT.set(Feature.FRAMEWORKS, self._read_weights)
         else:
             self._context.say_once(
                 "this Accelerate loop counts as a plain loop. Otherwise it would need one prepared loader, "

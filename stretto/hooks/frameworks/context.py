@@ -8,18 +8,19 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
-from ..data import RankData
 from ..data.lazy_loading import Deferral
+from ..data.rank_data import RankData
 from ..script.rank import Rank
 from ..settings import Options
 from ..shared.checkpoints import is_checkpoint_name, is_whole, list_whole, read_step
 from ..shared.errors import UsageError
 from ..shared.recipes import Recipe
 from ..step.values import StepPlan
-from .patching import has
+from .signatures import has
 
 _MACHINE_FAULTS: Final = (RuntimeError, OSError, MemoryError)
 """The errors of devices and disks. They are no decision to stop, even if the script catches them and saves."""
@@ -33,18 +34,12 @@ class AdapterContext:
         self.data = data
         self.controller = data.controller
         self.options = options
-        self._say = say
-        self._said: set[str] = set()
+        self.say_once = cache(say)
         self._skipped_step = 0  # That of the latest evaluation whose result the framework lacks.
 
     def _say_of_this_script(self, text: str) -> None:
         """Say what has happened only here. It names the machine, so no terminal takes it for a repetition."""
         self.say_once(f"on machine {self.controller.training.machine}, {text}")
-
-    def say_once(self, text: str) -> None:
-        if text not in self._said:
-            self._said.add(text)
-            self._say(text)
 
     def knows(self, framework: str, *needs: tuple[object, str]) -> bool:
         """Return whether each object has what an adapter needs, in the notation of :func:`has`. If not, say so."""

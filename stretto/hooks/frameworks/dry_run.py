@@ -15,12 +15,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-import torch
 from torch.utils.data import get_worker_info
 
+from ..intercept import points
+from ..intercept.patch import replace, skip
+from ..shared.features import Feature
 from ..shared.import_watch import when_imported
 from .context import AdapterContext
-from .patching import replace, skip
 
 _NEVER: Final = dict.fromkeys(("save_steps", "eval_steps"), 10**12)
 _LIGHTNING: Final = ("lightning.pytorch", "pytorch_lightning")
@@ -37,8 +38,6 @@ _SAVES: Final = {
     "lightning.fabric.fabric:Fabric": "save",
     "lightning_fabric.fabric:Fabric": "save",
     "peft.peft_model:PeftModel": "save_pretrained",
-    "safetensors.torch": "save_file",
-    "torch.distributed.checkpoint": "save async_save",
     "transformers.modeling_utils:PreTrainedModel": "save_pretrained",
     "transformers.trainer:Trainer": "save_model save_state",
 }
@@ -58,8 +57,9 @@ class _Silent:
 
 def prevent_writes(context: AdapterContext) -> None:
     saves = _ScriptSaves(context)
-    replace(torch, "save", saves.save_object)
-    _replace_all("os", "rename replace", saves.rename)
+    points.SAVE.set(Feature.DRY_RUN, saves.save_object)
+    points.SHARDED_SAVE.set(Feature.DRY_RUN, saves.save)
+    points.RENAME.set(Feature.DRY_RUN, saves.rename)
     for path, names in _SAVES.items():
         _replace_all(path, names, saves.save)
     _replace_all("transformers.trainer:Trainer", "init_hf_repo", skip)
@@ -78,11 +78,11 @@ def prevent_writes(context: AdapterContext) -> None:
 
 
 def _when_defined(path: str, patch: Callable[[Any], None]) -> None:
-    """``path`` names a module, or a class after a colon."""
+    """``path`` names a module, and a class after a colon."""
     name, _, kind = path.partition(":")
 
     def on_import(module: Any) -> None:
-        if (owner := getattr(module, kind, None) if kind else module) is not None:
+        if (owner := getattr(module, kind, None)) is not None:
             patch(owner)
 
     when_imported(name, on_import)
@@ -111,16 +111,16 @@ class _ScriptSaves:
         if paths and not self._context.controller.counter.global_step:
             return original(*args, **kwargs)
         self._end_if_timed()
+        name = getattr(original, "__qualname__", "save")
         self._context.say_once(
-            f"{original.__qualname__}() writes nothing under stretto plan. If the script needs that file, "
-            "let it save later"
+            f"{name}() writes nothing under stretto plan. If the script needs that file, let it save later"
         )
         self._unwritten.update(map(str, paths))
         return None
 
     def save_object(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """PyTorch also pickles into memory with this function. An open file would be left empty."""
-        if isinstance(args[1] if len(args) > 1 else kwargs.get("f"), (str, os.PathLike)):
+        if isinstance(args[1] if len(args) > 1 else kwargs.get("f", kwargs.get("filename")), (str, os.PathLike)):
             return self.save(original, *args, **kwargs)
         return original(*args, **kwargs)
 
@@ -156,7 +156,7 @@ def _begin_fitting(context: AdapterContext, original: Callable[[Any], None], loo
     steps = trainer.estimated_stepping_batches
     if context.controller.training.recipe.framework and 0 < steps < math.inf:
         is_fixed = steps == trainer.max_steps or trainer.limit_train_batches == trainer.num_training_batches
-        if context.data.has_divided_loader and context.controller.division.shards_epochs and not is_fixed:
+        if context.data.has_divided_loader and not context.controller.division.is_in_lockstep and not is_fixed:
             steps *= context.controller.training.machines
         recipe = dataclasses.replace(
             context.controller.training.recipe, steps=steps, last_step=steps if is_fixed else None

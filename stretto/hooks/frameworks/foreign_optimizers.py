@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial, wraps
+from functools import partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -11,15 +11,18 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from ..intercept import points
+from ..intercept.patch import Function, replace
+from ..shared.features import Feature
 from ..shared.import_watch import fall_back, when_imported
-from .patching import has
+from .signatures import has
 
 _FASTAI_FLAGS: Final = {"force_train", "do_wd"}
 """fastai has these in its state before any step."""
 
 
 class _StandIn(Optimizer):
-    """Shows the hooks the groups and the state of another optimizer. Its step is the closure."""
+    """An optimizer with the groups and the state of a foreign one, for the hooks. Its step is the closure."""
 
     def __init__(self) -> None:
         super().__init__([{"params": []}], {})
@@ -59,17 +62,15 @@ class ForeignOptimizers:
     def _patch_fastai(self, module: Any) -> None:
         _replace(module.Optimizer, "__init__", self._construct)
         _replace(module.Optimizer, "step", self._step_fastai)
-        scaler_step = torch.amp.GradScaler.step
 
-        @wraps(scaler_step)
-        def step(scaler: Any, callback: Any, *args: Any, **kwargs: Any) -> Any:
+        def step(proceed: Function, scaler: Any, callback: Any, *args: Any, **kwargs: Any) -> Any:
             """fastai's scaler gets a callback, which only notes whether the step is to be skipped."""
-            result = scaler_step(scaler, callback, *args, **kwargs)
+            result = proceed(scaler, callback, *args, **kwargs)
             if getattr(callback, "skipped", False) and isinstance(getattr(callback, "opt", None), module.Optimizer):
                 self._step_fastai(lambda: None, callback.opt)
             return result
 
-        torch.amp.GradScaler.step = step  # type: ignore[method-assign,assignment]
+        points.SCALER_STEP.set(Feature.FRAMEWORKS, step)
 
     def _step_fastai(self, original: Callable[..., Any], optimizer: Any, /, *args: Any, **kwargs: Any) -> Any:
         stand_in = self._stand_in(optimizer)
@@ -139,10 +140,8 @@ def _keras_state(attributes: dict[str, Any], index: int, weights: Sequence[Tenso
 
 def _replace(kind: type, name: str, replacement: Callable[..., Any]) -> None:
     """The replacement gets the bound original, the object, and the arguments."""
-    original = getattr(kind, name)
 
-    @wraps(original)
-    def method(self: Any, *args: Any, **kwargs: Any) -> Any:
-        return replacement(partial(original, self), self, *args, **kwargs)
+    def method(original: Function, owner: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return replacement(partial(original, owner), owner, *args, **kwargs)
 
-    setattr(kind, name, torch.compiler.disable(method))
+    replace(kind, name, torch.compiler.disable(method))

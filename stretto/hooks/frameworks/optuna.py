@@ -7,9 +7,9 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from ..intercept.patch import replace
 from ..shared.errors import UsageError
 from .context import AdapterContext
-from .patching import replace
 
 
 class OptunaAdapter:

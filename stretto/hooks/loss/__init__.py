@@ -4,4 +4,7 @@ For a few steps, ``trace`` follows each sample from the loader through the scrip
 ``labels``. That shows where samples first meet. Slices keep the loss if they meet only in sums and means, and the loss
 is a linear combination of these ``terms``. In all later steps, ``weights`` reads from the autograd graph what each term
 was divided by. ``check`` decides when to test, and ``weighing`` applies the weights.
+
+In ``F.cross_entropy(model(x), y)``, samples first meet in the mean, so a slice with 30 of the batch's 40 labels gets
+the weight 3/4. In ``images @ texts.T``, they meet in a product, so the batches stay whole.
 """

@@ -2,27 +2,31 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from threading import get_ident
-from typing import Final
+from typing import Any, Final
 
 from torch import Tensor
 from torch.optim import LBFGS
 
-from ..data import RankData
 from ..data.lazy_batches import LazyBatch
 from ..data.passes import Pass
-from ..data.slices import Verdict
+from ..data.rank_data import RankData
+from ..data.slices import LossVerdict
+from ..intercept import points
+from ..intercept.patch import Function
+from ..shared.features import Feature
 from ..shared.shortcuts import LOSS_TEST
-from ..shared.torch_internals import has_compiled_functions, without_modes
+from ..shared.torch_internals import count_ranks, has_compiled_functions, without_modes
 from .batches import Batch, Batches, label_batch
 from .findings import Findings
 from .skips import SkippedSlices
 from .terms import ObstacleError
 from .trace import Trace
 from .watcher import Watcher
-from .weighing import Weighing, has_several_ranks
+from .weighing import Weighing
 
 _STEPS: Final = 2
 """The length of a test. Its second step shows what the script carries from batch to batch."""
@@ -47,7 +51,7 @@ class LossCheck:
         self._batches = Batches()
         self._findings = Findings()
         self._skips = SkippedSlices()
-        self._weighing = Weighing(data.controller, say)
+        self._weighing = Weighing(data.controller, data.slices, say)
         self._watcher = Watcher()
         self._thread: int | None = None  # The one that has created the optimizer.
         self._turn = 0
@@ -60,6 +64,20 @@ class LossCheck:
         self._is_paused = False
         self._publish()
 
+    def install(self, unscale: Callable[[object], object]) -> None:
+        """``unscale`` returns a loss as it was before a ``GradScaler`` multiplied it."""
+
+        def backward(proceed: Function, tensors: Any, /, *args: Any, **kwargs: Any) -> None:
+            loss = tensors[0] if isinstance(tensors, (list, tuple)) and len(tensors) == 1 else tensors
+            with self.backward(unscale(loss)):
+                proceed(tensors, *args, **kwargs)
+
+        points.NEW_OPTIMIZER.set(Feature.LOSS_WEIGHTS, self.on_optimizer)
+        points.BATCH.set(Feature.LOSS_WEIGHTS, self.on_batch)
+        points.BACKWARD.set(Feature.LOSS_WEIGHTS, backward)
+        points.STEP_END.set(Feature.LOSS_WEIGHTS, self.on_step)
+        os.register_at_fork(after_in_child=self.after_fork)
+
     @property
     def _is_needed(self) -> bool:
         training = self._controller.training
@@ -67,7 +85,7 @@ class LossCheck:
         if recipe.is_known or not recipe.can_slice or self._findings.obstacle or self._thread is None:
             return False
         if self._controller.syncs.has_synced:
-            return training.division.cuts_batches
+            return self._slices.are_cut
         return training.division.is_in_lockstep and self._may_get_slices
 
     def on_optimizer(self, optimizer: object) -> None:
@@ -158,8 +176,7 @@ class LossCheck:
 
     @property
     def _may_get_slices(self) -> bool:
-        training = self._controller.training
-        return training.division.cuts_batches or training.may_lack_micro_batches
+        return self._slices.are_cut or self._controller.training.may_lack_micro_batches
 
     def _end_batch(self) -> None:
         if self._turn and self._watcher.trace is not None:
@@ -210,7 +227,7 @@ class LossCheck:
             doubt = self._weighing.weigh(self._findings, loss, turn, batch, hooks)
             if doubt is None:
                 self._await_formula()
-            elif doubt and not (self._findings.is_complete or self._is_forced or has_several_ranks()):
+            elif doubt and not (self._findings.is_complete or self._is_forced or count_ranks() > 1):
                 raise ObstacleError(doubt)  # (it depends on the data, so several ranks might not agree)
         except ObstacleError as error:
             self._refuse(str(error), batch)
@@ -277,7 +294,7 @@ class LossCheck:
     def _publish(self) -> None:
         found = self._findings
         keeps_loss = found.has_samples and not found.obstacle
-        self._slices.verdict = Verdict(
+        self._slices.verdict = LossVerdict(
             may_cut=found.is_complete and (keeps_loss or self._is_forced) and not self._needs_whole_batch,
             keeps_loss=keeps_loss,
             obstacle=found.obstacle,

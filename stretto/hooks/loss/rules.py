@@ -15,7 +15,7 @@ from .labels import NONE, compress, from_range, merge, merge_all, merge_along, u
 
 
 @dataclass(frozen=True)
-class Call:
+class Operation:
     """One call of an operation. ``name`` has no underscores at its ends, and ``read`` returns a tensor's labels."""
 
     name: str
@@ -34,14 +34,14 @@ class Call:
         return "batch_norm" in self.name and is_training and len(self.inputs[0]) > 1
 
 
-_Rule = Callable[[Call, Tensor], Tensor]
+_Rule = Callable[[Operation, Tensor], Tensor]
 
 
-def label_result(call: Call, result: Tensor) -> Tensor:
+def label_result(call: Operation, result: Tensor) -> Tensor:
     return _find_rule(call.name, call.operation)(call, result)
 
 
-def is_elementwise(call: Call) -> bool:
+def is_elementwise(call: Operation) -> bool:
     return _find_rule(call.name, call.operation) is _elementwise
 
 
@@ -52,19 +52,19 @@ def _find_rule(name: str, operation: Any) -> _Rule:
     return next((rule for rule, names in _RULES.items() if re.fullmatch(names, name)), _mix)
 
 
-def _mix(call: Call, _: Tensor) -> Tensor:
+def _mix(call: Operation, _: Tensor) -> Tensor:
     return merge(*(merge_all(call.read(x)) for x in call.inputs))
 
 
-def _elementwise(call: Call, _: Tensor) -> Tensor:
+def _elementwise(call: Operation, _: Tensor) -> Tensor:
     return merge(*map(call.read, call.inputs))
 
 
-def _elementwise_loss(call: Call, result: Tensor) -> Tensor:
+def _elementwise_loss(call: Operation, result: Tensor) -> Tensor:
     return _elementwise(call, result) if result.dim() else _mix(call, result)
 
 
-def _along_dims(call: Call, result: Tensor) -> Tensor:
+def _along_dims(call: Operation, result: Tensor) -> Tensor:
     """The operation combines elements along its argument ``dim``."""
     count = call.inputs[0].dim()
     named = call.arguments.get("dim")
@@ -75,20 +75,20 @@ def _along_dims(call: Call, result: Tensor) -> Tensor:
     return labels if result.dim() == count else labels.squeeze(dims)
 
 
-def _layer_norm(call: Call, result: Tensor) -> Tensor:
+def _layer_norm(call: Operation, result: Tensor) -> Tensor:
     return merge_along(_elementwise(call, result), range(-len(call.arguments["normalized_shape"]), 0))
 
 
-def _batch_norm(call: Call, result: Tensor) -> Tensor:
+def _batch_norm(call: Operation, result: Tensor) -> Tensor:
     """Its statistics are left aside: slices may have their own, as under DDP."""
     return call.read(call.inputs[0]) if result.shape == call.inputs[0].shape else uniform(NONE)
 
 
-def _keep_dim(call: Call, x: Tensor, dim: int) -> Tensor:
+def _keep_dim(call: Operation, x: Tensor, dim: int) -> Tensor:
     return merge_along(call.read(x), (other for other in range(x.dim()) if other != dim)).flatten()
 
 
-def _by_rows(call: Call, result: Tensor) -> Tensor:
+def _by_rows(call: Operation, result: Tensor) -> Tensor:
     """The first dimension is a batch, except in the weights."""
     if not result.dim() or len(result) != len(call.inputs[0]):
         return _mix(call, result)
@@ -97,11 +97,11 @@ def _by_rows(call: Call, result: Tensor) -> Tensor:
     return merge(*rows).view(-1, *[1] * (result.dim() - 1))
 
 
-def _ctc(call: Call, result: Tensor) -> Tensor:
+def _ctc(call: Operation, result: Tensor) -> Tensor:
     return _keep_dim(call, call.inputs[0], 1).view(-1, *[1] * (result.dim() - 1))
 
 
-def _pack(call: Call, result: Tensor) -> Tensor:
+def _pack(call: Operation, result: Tensor) -> Tensor:
     """Its second result, the number of sequences at each time, only describes the layout."""
     x, lengths = call.inputs
     if result.dim() == 1 and result.dtype == torch.int64:
@@ -113,7 +113,7 @@ def _pack(call: Call, result: Tensor) -> Tensor:
     return labels.expand(times, *labels.shape[1:])[torch.arange(times, device="cpu")[:, None] < lengths]
 
 
-def _recurrent(call: Call, result: Tensor) -> Tensor:
+def _recurrent(call: Operation, result: Tensor) -> Tensor:
     """The states have their batch in the second to last dimension. oneDNN always gets the sequence first."""
     x = call.inputs[0]
     sizes = call.arguments.get("batch_sizes")
@@ -130,24 +130,24 @@ def _recurrent(call: Call, result: Tensor) -> Tensor:
     return rows.view(-1, 1, 1) if dim == 0 and result.shape[:2] == x.shape[:2] else rows.view(-1, 1)
 
 
-def _product(call: Call, _: Tensor) -> Tensor:
+def _product(call: Operation, _: Tensor) -> Tensor:
     *bias, left, right = map(call.read, call.inputs)
     if right.dim() == 1:
         return merge(*bias, merge_along(left, [-1])[..., 0], merge_all(right))
     return merge(*bias, merge_along(left, [-1]), merge_along(right, [-2]))
 
 
-def _distances(call: Call, _: Tensor) -> Tensor:
+def _distances(call: Operation, _: Tensor) -> Tensor:
     left, right = (merge_along(call.read(x), [-1]) for x in call.inputs)
     return merge(left, right.mT)
 
 
-def _embedding(call: Call, _: Tensor) -> Tensor:
+def _embedding(call: Operation, _: Tensor) -> Tensor:
     table, indices = map(call.read, call.inputs)
     return merge(merge_all(table), indices[..., None])
 
 
-def _embedding_bag(call: Call, result: Tensor) -> Tensor:
+def _embedding_bag(call: Operation, result: Tensor) -> Tensor:
     """A bag belongs to the sample of its offset. The further results serve only the backward pass."""
     if not result.is_floating_point():
         return uniform(NONE)
@@ -159,7 +159,7 @@ def _embedding_bag(call: Call, result: Tensor) -> Tensor:
     return merge(merge_all(call.read(table)), rows[:, None])
 
 
-def _move(call: Call, _: Tensor) -> Tensor:
+def _move(call: Operation, _: Tensor) -> Tensor:
     """The operation only moves elements, so it can move their labels."""
     (_name, first), *rest = call.arguments.items()
     labels = call.expand(first) if isinstance(first, Tensor) else [*map(call.expand, first)]
@@ -167,21 +167,21 @@ def _move(call: Call, _: Tensor) -> Tensor:
     return moved
 
 
-def _gather(call: Call, _: Tensor) -> Tensor:
+def _gather(call: Operation, _: Tensor) -> Tensor:
     x, index = call.inputs
     return merge(call.expand(x).gather(call.arguments["dim"], index.cpu()), call.read(index))
 
 
-def _nonzero(call: Call, _: Tensor) -> Tensor:
+def _nonzero(call: Operation, _: Tensor) -> Tensor:
     return call.expand(call.inputs[0])[call.inputs[0].cpu().bool()][:, None]
 
 
-def _masked_select(call: Call, result: Tensor) -> Tensor:
+def _masked_select(call: Operation, result: Tensor) -> Tensor:
     x, mask = torch.broadcast_tensors(*call.inputs)
     return _elementwise(call, result).expand(x.shape)[mask.cpu()]
 
 
-def _find_indices(call: Call) -> tuple[tuple[Any, ...], Tensor]:
+def _find_indices(call: Operation) -> tuple[tuple[Any, ...], Tensor]:
     """Return the subscript of an indexing operation, and the labels that it gives to the selected elements."""
     dims = call.inputs[0].dim()
     indices = call.arguments.get("indices") or [*[None] * (call.arguments["dim"] % dims), call.arguments["index"]]
@@ -202,21 +202,21 @@ def _find_indices(call: Call) -> tuple[tuple[Any, ...], Tensor]:
     return tuple(subscript), labels.reshape(*labels.shape, *[1] * following) if following else labels
 
 
-def _index(call: Call, _: Tensor) -> Tensor:
+def _index(call: Operation, _: Tensor) -> Tensor:
     subscript, labels = _find_indices(call)
     x = call.inputs[0]
     source = call.read(x).expand(*x.shape[: len(subscript)], *[-1] * (x.dim() - len(subscript)))
     return merge(compress(source[subscript]), labels)
 
 
-def _index_put(call: Call, result: Tensor) -> Tensor:
+def _index_put(call: Operation, result: Tensor) -> Tensor:
     subscript, labels = _find_indices(call)
     places = torch.arange(result.numel(), device="cpu").view(result.shape)[subscript]
     written = merge(labels, call.read(call.inputs[-1])).expand(places.shape)
     return _merge_into(call.expand(call.inputs[0]).flatten(), 0, places.flatten(), written.flatten()).view(result.shape)
 
 
-def _scatter(call: Call, _: Tensor) -> Tensor:
+def _scatter(call: Operation, _: Tensor) -> Tensor:
     x, index, *values = call.inputs
     written = merge(call.expand(index), *(call.expand(one)[tuple(map(slice, index.shape))] for one in values))
     return _merge_into(call.expand(x), call.arguments["dim"], index.cpu(), written)

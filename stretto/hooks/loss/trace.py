@@ -16,7 +16,7 @@ from torch import Tensor
 
 from ..shared.torch_internals import has_storage, name_arguments, tree_leaves
 from .labels import DISTINCT, MIXED, NONE, StorageLabels, is_mixed, label_samples, merge, uniform
-from .rules import Call, is_elementwise, label_result
+from .rules import Operation, is_elementwise, label_result
 
 MARK: Final = "stretto"
 _NEW_DATA: Final = ("lift_fresh", "rand", "randn", "randint", "normal", "uniform")
@@ -131,12 +131,12 @@ class Trace:
             arguments = name_arguments(operation, args, kwargs)
             inputs = [x for x in tree_leaves(list(arguments.values())) if isinstance(x, Tensor)]
             self._follow(
-                Call(operation.__name__.split(".")[0].strip("_"), operation, arguments, inputs, self._read), result
+                Operation(operation.__name__.split(".")[0].strip("_"), operation, arguments, inputs, self._read), result
             )
         except Exception:  # (a subclass of Tensor may raise anything, and the script must go on)
             self.failure = self.failure or str(operation)
 
-    def _follow(self, call: Call, result: Any) -> None:
+    def _follow(self, call: Operation, result: Any) -> None:
         sources = [self._find(x) for x in call.inputs]
         has_samples = any(one.labels is not None for one in sources)
         if call.name == "local_scalar_dense" and sources[0].mixed_by:
@@ -159,7 +159,7 @@ class Trace:
             else:
                 self._follow_samples(call, x, sources)
 
-    def _note_view(self, call: Call, x: Tensor) -> None:
+    def _note_view(self, call: Operation, x: Tensor) -> None:
         shape = tuple(call.inputs[0].shape)
         if call.name in ("view", "unsafe_view") and shape[:1] == (self._rows,) and x.dim():
             self.views.add(View(shape[1:], len(x), self._rows))
@@ -171,11 +171,11 @@ class Trace:
         if float(f"{number:.4g}") != number:
             self._statistics.add(number)
 
-    def _note_gathered(self, call: Call) -> None:
+    def _note_gathered(self, call: Operation) -> None:
         for x in call.inputs[:-1]:
             self._write(x, uniform(MIXED)).mixed_by = call.name
 
-    def _follow_constant(self, call: Call, x: Tensor, sources: list[_Record]) -> None:
+    def _follow_constant(self, call: Operation, x: Tensor, sources: list[_Record]) -> None:
         """Noise and data from Python belong to the samples, if there is a row for each."""
         is_new = call.name in _NEW_DATA
         if is_new or torch.Tag.nondeterministic_seeded in call.operation.tags or any(one.is_data for one in sources):
@@ -186,7 +186,7 @@ class Trace:
             labels = label_samples(torch.arange(len(x), device="cpu") % self.samples, 0, x.dim())
             self._write(x, labels).is_from_python = call.name == "lift_fresh"
 
-    def _follow_samples(self, call: Call, x: Tensor, sources: list[_Record]) -> None:
+    def _follow_samples(self, call: Operation, x: Tensor, sources: list[_Record]) -> None:
         labels, cause = self._label(call, x)
         earlier = next((one.mixed_by for one in sources if one.mixed_by), "")
         mixed_by = (earlier or cause) if is_mixed(labels) else ""
@@ -211,7 +211,7 @@ class Trace:
         record.is_count = is_count
         self._unmarked.append((x, mark))
 
-    def _label(self, call: Call, x: Tensor) -> tuple[Tensor, str]:
+    def _label(self, call: Operation, x: Tensor) -> tuple[Tensor, str]:
         """Return the labels of a result, and what to blame if they are mixed."""
         if any(not one.numel() for one in call.inputs) and call.name.startswith("index_"):
             return self._read(call.inputs[0]), call.name
@@ -229,7 +229,7 @@ class Trace:
         dims = [dim for dim in range(-x.dim(), 0) if labels.shape[dim] == x.shape[dim] > 1]
         return any(not torch.allclose(x, x.narrow(dim, 0, 1), atol=_EPSILON) for dim in dims)
 
-    def _count_items(self, call: Call) -> tuple[int, ...]:
+    def _count_items(self, call: Operation) -> tuple[int, ...]:
         """Return nothing if an element of the input meets that of another sample before they are added up."""
         first, *others = call.inputs
         labels = self._read(first)
@@ -239,7 +239,7 @@ class Trace:
         counts = labels.flatten().bincount(minlength=self._fewest + 1)
         return () if is_mixed(labels) else tuple(counts[1:].tolist())
 
-    def _has_statistic(self, call: Call) -> bool:
+    def _has_statistic(self, call: Operation) -> bool:
         other = call.arguments.get("other")
         if isinstance(other, float) and other in self._statistics:
             return True
@@ -250,7 +250,7 @@ class Trace:
             return value.numel() == 1 and not value.requires_grad and self._find(value).is_count
         return isinstance(value, (int, float)) and value in self._counted
 
-    def _counts(self, call: Call, *, is_first: bool) -> bool:
+    def _counts(self, call: Operation, *, is_first: bool) -> bool:
         """Return whether a mixed result is a sum over the samples. It may be scaled, or guarded against zero."""
         if is_first:
             return call.name in ("sum", "count_nonzero")
@@ -284,11 +284,11 @@ def _is_dense(x: Tensor) -> bool:
     return has_storage(x) and not x.is_nested and x.numel() > 0
 
 
-def _is_view(call: Call) -> bool:
+def _is_view(call: Operation) -> bool:
     is_undeclared = call.name.startswith(("unsafe_view", "unsafe_split"))
     return call.operation.is_view or is_undeclared or torch.Tag.inplace_view in call.operation.tags
 
 
-def _selects(call: Call) -> bool:
+def _selects(call: Operation) -> bool:
     has_mask = call.name == "index" and any(x.dtype == torch.bool for x in call.inputs[1:])
     return has_mask or call.name in ("nonzero", "masked_select")

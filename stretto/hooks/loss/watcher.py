@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-import torch
-from torch import Tensor
-
-from ..frameworks.patching import replaced
-from ..shared.torch_internals import TorchDispatchMode, has_compiled_functions, innermost_dispatch_mode, without_modes
+from ..intercept.tensors import enter_dispatch_mode, force_eager
+from ..shared.torch_internals import TorchDispatchMode, innermost_dispatch_mode, without_modes
 from ..shared.unrecorded import unrecorded
 from .trace import Trace
 
 
 class Watcher(TorchDispatchMode):
-    """Meanwhile, compiled functions run eagerly, since their operations would be hidden."""
+    """The dispatch mode of a test. Meanwhile, compiled functions run eagerly, or their operations would be hidden."""
 
     supports_higher_order_operators = True
 
@@ -50,15 +47,11 @@ class Watcher(TorchDispatchMode):
 
     def _begin(self, trace: Trace) -> None:
         entered = ExitStack()
-        if has_compiled_functions():
-            try:
-                entered.enter_context(torch.compiler.set_stance("force_eager"))
-            except (AttributeError, RuntimeError):  # Before PyTorch 2.6, or inside a compiled function.
-                trace.failure = "torch.compile"
-                return
-        entered.enter_context(replaced(torch, ctc_loss=_move_ctc_lengths))
-        entered.enter_context(self)
-        self._entered = entered
+        if force_eager(entered):
+            enter_dispatch_mode(self, entered)
+            self._entered = entered
+        else:
+            trace.failure = "torch.compile"
 
     @unrecorded
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -67,8 +60,3 @@ class Watcher(TorchDispatchMode):
             with without_modes():
                 self.trace.follow(func, args, kwargs or {}, result)
         return result
-
-
-def _move_ctc_lengths(original: Callable[..., Tensor], /, log_probs: Tensor, *args: Any, **kwargs: Any) -> Tensor:
-    """Under a dispatch mode, PyTorch computes with the lengths as tensors, so they must be on the device."""
-    return original(log_probs, *(x.to(log_probs.device) if isinstance(x, Tensor) else x for x in args), **kwargs)

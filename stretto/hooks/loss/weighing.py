@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
-import torch
 from torch import Tensor
 
+from ..data.slices import Slices
 from ..shared.reasons import Cause, because
-from ..shared.torch_internals import has_process_group
+from ..shared.torch_internals import count_ranks
 from ..step.controller import StepController
 from .batches import Batch
 from .findings import Findings
@@ -19,17 +19,13 @@ from .terms import ObstacleError, Term
 from .weights import Weights
 
 
-def has_several_ranks() -> bool:
-    return has_process_group() and torch.distributed.get_world_size() > 1  # noqa: TID251
-
-
 class Weighing:
-    """A slice counts by what its loss was divided by, if the all-reduce can add that up. Otherwise, by its indices."""
+    """The weight of each slice: what its loss was divided by, if the all-reduce can add that up, or its indices."""
 
-    def __init__(self, controller: StepController, say: Callable[[str], None]) -> None:
+    def __init__(self, controller: StepController, slices: Slices, say: Callable[[str], None]) -> None:
         self._controller = controller
-        self._say = say
-        self._said: set[str] = set()
+        self._slices = slices
+        self.say_once = cache(say)
         self._count_of_sample: dict[int, float] = {}  # By turn.
         self._has_accumulated = False
         self._draws_ahead = False
@@ -60,7 +56,7 @@ class Weighing:
     def _can_count(self, findings: Findings) -> bool:
         """An all-reduce has one denominator, so it must follow a single backward pass of a single rank."""
         controller = self._controller
-        if controller.training.recipe.micro_batches > 1 or has_several_ranks():
+        if controller.training.recipe.micro_batches > 1 or count_ranks() > 1:
             return False
         if controller.work.plan is not None:
             return not findings.has_several_turns
@@ -94,7 +90,7 @@ class Weighing:
 
     def _count(self, count: float | None, batch: Batch) -> None:
         work = self._controller.work
-        if not (self._controller.division.cuts_batches and self._controller.all_reduce.is_enabled):
+        if not (self._slices.are_cut and self._controller.all_reduce.is_enabled):
             if work.plan is None:
                 work.weigh_by_count(None)
         elif count is None:
@@ -118,11 +114,6 @@ class Weighing:
         self._controller.training.note_deviation(reason)
         if self._controller.training.deviation != reason:
             self.say_once(f"Slices may change this training, because {clause}.")
-
-    def say_once(self, text: str) -> None:
-        if text not in self._said:
-            self._said.add(text)
-            self._say(text)
 
 
 def _judge_hidden(findings: Findings, loss: Tensor, turn: int, batch: Batch) -> str | None:

@@ -8,4 +8,7 @@ A script learns of its training only by reading tensors. Start with ``loop``.
 4. What a replay cannot bring back is reported (``verdict``): other reads, ``copies`` of weights, and ``saves``.
 
 The third only saves time, so it yields to any doubt.
+
+Say that a loop has read the validation losses 0.9, 0.5 and 0.7 with ``item()``, and then restarts. Its model now
+returns stand-ins, but the same three calls return the same numbers. So its best epoch is the second again.
 """

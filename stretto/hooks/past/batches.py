@@ -5,6 +5,7 @@ The samplers still go through all their indices, so each loader is at the right 
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from threading import get_ident
@@ -15,23 +16,24 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from ..accumulation.examples import is_plain
+from ..calls.outputs import is_plain
 from ..calls.trees import leaves, map_leaves, outline
-from ..data import RankData
 from ..data.random_streams import describe_generators
-from ..frameworks.patching import replace
+from ..data.rank_data import RankData
+from ..intercept import points
+from ..intercept.patch import Function
+from ..shared.features import Feature
 from .mode import Mode
 from .stand_ins import SMALL, mark
 
 _WATCHED: Final = 8
 """So many batches are loaded, and must be alike."""
 _MOST_SIZES: Final = 8
-_LOADING: Final = vars(torch.utils.data.dataloader)
-_FETCHER: Final = vars(_LOADING["_utils"].fetch)["_MapDatasetFetcher"]
+_FETCHER: Final = sys.modules["torch.utils.data._utils.fetch"]._MapDatasetFetcher
 
 
 class _Unloaded:
-    """Goes through a loader and its workers in place of these indices, and of their batch."""
+    """What goes through a loader and its workers in place of these indices, and of their batch."""
 
     def __init__(self, indices: list[Any]) -> None:
         self.indices = indices
@@ -73,7 +75,7 @@ class _Loaded:
 
 
 class SkippedBatches:
-    """The patches of PyTorch's iterators and of their fetcher."""
+    """The replay's handlers of PyTorch's iterators and of their fetcher."""
 
     def __init__(self, mode: Mode, data: RankData) -> None:
         self._mode = mode
@@ -82,17 +84,19 @@ class SkippedBatches:
         self._loaded = WeakKeyDictionary[DataLoader[Any], _Loaded]()
 
     def install(self) -> None:
-        iterator = _LOADING["_BaseDataLoaderIter"]
-        replace(iterator, "__init__", self._construct)
-        replace(iterator, "_next_index", self._draw_indices)
-        replace(iterator, "__next__", self._draw_batch)
-        replace(_FETCHER, "fetch", lambda own, fetcher, x: x if isinstance(x, _Unloaded) else own(fetcher, x))
+        """Iterators and their workers may be older than the replay."""
+        points.ITERATOR_INIT.set(Feature.REPLAY, self._construct)
+        points.FETCH.set(Feature.REPLAY, lambda own, fetcher, x: x if isinstance(x, _Unloaded) else own(fetcher, x))
+
+    def begin_skipping(self) -> None:
+        points.NEXT_INDEX.set(Feature.REPLAY, self._draw_indices)
+        points.NEXT_BATCH.set(Feature.REPLAY, self._draw_batch)
 
     def forget(self) -> None:
         self._loaded.clear()
 
-    def _construct(self, original: Callable[..., None], iterator: Any, loader: Any) -> None:
-        original(iterator, loader)
+    def _construct(self, proceed: Function, iterator: Any, loader: Any) -> None:
+        proceed(iterator, loader)
         if isinstance(loader, DataLoader) and not self._data.streams.common_is_active:  # (not those of probes)
             self._loaders[iterator] = ref(loader)
 
@@ -106,8 +110,8 @@ class SkippedBatches:
             self._loaded[loader] = _Loaded(is_regular=self._data.loading.may_leave_out(loader))
         return self._loaded[loader]
 
-    def _draw_indices(self, original: Callable[..., Any], iterator: Any) -> Any:
-        indices = original(iterator)
+    def _draw_indices(self, proceed: Function, iterator: Any) -> Any:
+        indices = proceed(iterator)
         loaded = self._find(iterator)
         if loaded is None or not isinstance(indices, list) or not loaded.can_replace(len(indices)):
             return indices
@@ -115,12 +119,12 @@ class SkippedBatches:
         steps = self._mode.skipped_steps
         return _Unloaded(list(indices)) if steps is None or steps > ahead else indices
 
-    def _draw_batch(self, original: Callable[..., Any], iterator: Any) -> Any:
+    def _draw_batch(self, proceed: Function, iterator: Any) -> Any:
         loaded = self._find(iterator)
         streams = self._data.streams
         is_watched = loaded is not None and loaded.is_regular and loaded.count < _WATCHED and iterator._num_yielded
         before = describe_generators() if is_watched and (streams.keeps_all or streams.keeps_orders) else None
-        batch = original(iterator)
+        batch = proceed(iterator)
         if isinstance(batch, _Unloaded):
             return self._substitute(iterator, loaded, batch.indices)
         if loaded is not None:

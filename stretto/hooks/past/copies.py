@@ -10,17 +10,18 @@ from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
 from torch.optim import Optimizer
 
-from ..frameworks.patching import replace
+from ..intercept import points
+from ..intercept.tensors import intercept_method
 from ..script.gradients.tiled import parameters_of
+from ..shared.features import Feature
 from ..shared.torch_internals import has_storage, local_tensor
 from ..shared.unrecorded import unrecorded
-from .methods import intercept
 from .mode import Mode
 from .stand_ins import is_stand_in, mark
 
 
 class WeightCopies:
-    """Those that were made during the replay. ``has_weights_of_run`` tells whether the script was admitted."""
+    """The copies of weights made in a replay. ``has_weights_of_run`` tells whether the script was admitted."""
 
     def __init__(
         self, mode: Mode, list_optimizers: Callable[[], Iterable[Optimizer]], has_weights_of_run: Callable[[], bool]
@@ -33,8 +34,8 @@ class WeightCopies:
 
     def install(self) -> None:
         for name in ("clone", "cpu", "to", "half", "__deepcopy__"):
-            intercept(name, lambda x: self._is_replaying and self._is_weight_or_copy(x), self._copy)
-        replace(nn.Module, "load_state_dict", self._load)
+            intercept_method(name, lambda x: self._is_replaying and self._is_weight_or_copy(x), self._copy)
+        points.LOAD_STATE_DICT.set(Feature.REPLAY, self._load)
 
     @property
     def _is_replaying(self) -> bool:

@@ -12,16 +12,18 @@ from typing import Final
 
 import torch
 
-from ..data import RankData
 from ..data.passes import Pass
-from ..loss.check import LossCheck
-from ..loss.weighing import has_several_ranks
+from ..data.rank_data import RankData
+from ..intercept import points
+from ..intercept.patch import Function
+from ..intercept.tensors import force_eager
 from ..messages.leader import RecordPiece
 from ..script.history.past import Past
 from ..script.model.modules import Modules
 from ..script.rank import Rank
+from ..shared.features import Feature
 from ..shared.shortcuts import SKIPPING
-from ..shared.torch_internals import has_compiled_functions
+from ..shared.torch_internals import count_ranks
 from .averages import AverageWatch
 from .batches import SkippedBatches
 from .copies import WeightCopies
@@ -47,13 +49,13 @@ class LoopPast(Past):
     """The record and the replay of one rank. ``may_skip`` is false if only computed steps keep the script's batches."""
 
     def __init__(
-        self, rank: Rank, data: RankData, modules: Modules, loss_check: LossCheck, may_skip: Callable[[], bool]
+        self, rank: Rank, data: RankData, modules: Modules, pause_test: Function, may_skip: Callable[[], bool]
     ) -> None:
         self._rank = rank
         self._data = data
         self._controller = data.controller
         self._modules = modules
-        self._loss_check = loss_check
+        self._pause_test = pause_test
         self._may_skip = may_skip
         self._mode = mode = Mode(lambda: rank.is_in_optimizer)
         self._verdict = Verdict(data.controller.training.machine, rank.publish_false_past)
@@ -76,15 +78,12 @@ class LoopPast(Past):
         self._restore_statistics: Callable[[], None] | None = None
 
     def install(self) -> None:
-        """Patch what a script may import by name. The rest waits until no framework is seen to run the loop."""
+        """Set the handlers of the set-up. The others wait until no framework is seen to run the loop."""
         self._rank.past = self
         os.register_at_fork(after_in_child=self._after_fork)
-        self._calls.install()
-        self._saves.install()
         self._batches.install()
         if self._rank.leader.is_restarted:
             self._output.watch_logs()
-        self._data.watch_batches(self._on_batch)
         self._data.slices.find_recorded_sizes = lambda step: self._find_recorded(step, BATCH_SIZES)
 
     @property
@@ -105,7 +104,7 @@ class LoopPast(Past):
     @property
     def _has_one_rank(self) -> bool:
         """Several ranks communicate inside their model, so each must compute. They keep their smallest slices."""
-        return not has_several_ranks()
+        return count_ranks() == 1
 
     def count_recorded_passes(self) -> int:
         return len(self._find_recorded(self._controller.counter.current_step, LOSSES))
@@ -154,7 +153,7 @@ class LoopPast(Past):
             return
         if not self._is_in_lockstep:
             self._end_interval()
-        elif self._controller.division.cuts_batches and not self._mode.replays:
+        elif self._data.slices.are_cut and not self._mode.replays:
             self._recorder.add(BATCH_SIZES, self._data.slices.count_indices(current))
 
     def _after_fork(self) -> None:
@@ -230,10 +229,13 @@ class LoopPast(Past):
 
     def _begin_interval(self) -> None:
         self._mode.thread = get_ident()
+        points.MODULE_CALL.set(Feature.REPLAY, self._calls.on_module)
         if not self._has_begun:
             self._has_begun = True
             self._reads.install()
-            self._calls.watch_modules()
+            self._calls.install()
+            points.BATCH.set(Feature.REPLAY, self._on_batch)
+            points.SAVE.set(Feature.REPLAY, self._saves.save)
 
     def _begin_replaying(self) -> bool:
         if not self._replay.begin_interval(self._position):
@@ -246,6 +248,7 @@ class LoopPast(Past):
         if not self._has_replayed:
             self._has_replayed = True
             StandIn.on_function = torch.compiler.disable(self._skipping.on_function)
+            self._batches.begin_skipping()
             self._copies.install()
             self._saves.begin_checking()
             self._output.watch_terminal()
@@ -271,12 +274,9 @@ class LoopPast(Past):
             self._while_skipping.close()
         elif not self._mode.skips and self._has_one_rank and self._may_skip() and self._data.shortcuts.begin(SKIPPING):
             self._while_skipping.callback(self._data.shortcuts.end, SKIPPING)
-            self._while_skipping.enter_context(self._loss_check.paused())
-            try:
-                if has_compiled_functions():
-                    self._while_skipping.enter_context(torch.compiler.set_stance("force_eager"))
-                self._mode.skips = True
-            except (AttributeError, RuntimeError):  # Before PyTorch 2.6, or inside a compiled function.
+            self._while_skipping.enter_context(self._pause_test())
+            self._mode.skips = force_eager(self._while_skipping)
+            if not self._mode.skips:
                 self._while_skipping.close()
 
     def _end_replay(self) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import builtins
 import io
 import math
 import os
@@ -13,7 +12,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from ..frameworks.patching import replace
+from ..intercept import points
+from ..intercept.patch import Function
+from ..shared.features import Feature
 from .mode import Mode
 
 _HELD_TEXTS: Final = 200
@@ -40,13 +41,13 @@ class RepeatedOutput:
         self._is_ending = False
 
     def watch_logs(self) -> None:
-        replace(io, "open", self._open)
-        builtins.open = io.open
+        points.OPEN.set(Feature.REPLAY, self._open)
 
     def watch_terminal(self) -> None:
-        for file in {id(one): one for one in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)}.values():
+        points.TERMINAL_WRITE.set(Feature.REPLAY, self._print)
+        for file in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__):
             if isinstance(file, io.TextIOWrapper):
-                replace(file, "write", self._print)
+                points.TERMINAL_WRITE.add_target(file, "write")
         atexit.register(self._show_last_words)
 
     def begin_interval(self, recorded_at: float) -> None:
@@ -58,8 +59,8 @@ class RepeatedOutput:
         """Return whether the script writes this file as text, which a replay gets right."""
         return path in self._written_until
 
-    def _open(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        file = original(*args, **kwargs)
+    def _open(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
+        file = proceed(*args, **kwargs)
         if not (isinstance(file, io.TextIOWrapper) and file.writable() and isinstance(file.name, str)):
             return file
         path = os.path.realpath(file.name)
@@ -82,9 +83,9 @@ class RepeatedOutput:
         self._is_ending |= text.startswith("Traceback")
         return not self._is_ending
 
-    def _print(self, original: Callable[[str], int], text: str, /) -> int:
+    def _print(self, proceed: Callable[[str], int], text: str, /) -> int:
         if not self._is_repeated(text):
-            return original(text)
+            return proceed(text)
         self._held.append(text)
         return len(text)
 

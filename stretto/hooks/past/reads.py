@@ -11,9 +11,9 @@ import torch
 from torch import Tensor, nn
 
 from ..calls.tracked import Tracked
+from ..intercept.tensors import intercept_method
 from ..shared.torch_internals import innermost_dispatch_mode, is_transforming, without_modes, without_subclasses
 from ..shared.unrecorded import unrecorded
-from .methods import intercept
 from .mode import Mode
 from .record import LOSSES, Recorder, to_tensor
 from .replay import WITH_GRADIENT, Replay
@@ -42,11 +42,13 @@ class Reads:
 
     def install(self) -> None:
         for name in (*_OF_NUMBERS, *_OF_ARRAYS, *_TO_TEXT):
-            intercept(name, self._is_read, partial(self._read, name))
+            intercept_method(name, self._is_read, partial(self._read, name))
         for name in _OPERATORS:
-            intercept(name, self._is_read, partial(self._operate, name))
+            intercept_method(name, self._is_read, partial(self._operate, name))
         # A training step may cut its batch out of an array, with thousands of indices.
-        intercept("__index__", lambda x: not torch.is_grad_enabled() and self._is_read(x), partial(self._read, "index"))
+        intercept_method(
+            "__index__", lambda x: not torch.is_grad_enabled() and self._is_read(x), partial(self._read, "index")
+        )
 
     def _is_read(self, _: Tensor) -> bool:
         return self._mode.is_in_loop and not (self._recorder.is_interval_full or is_transforming())

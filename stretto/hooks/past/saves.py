@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import atexit
 import os
-import sys
 import zipfile
 import zlib
 from collections.abc import Callable
@@ -13,8 +12,9 @@ from typing import Any, Final
 
 import torch
 
-from ..frameworks.patching import replace
-from ..shared.import_watch import when_imported
+from ..intercept import points
+from ..intercept.patch import Function
+from ..shared.features import Feature
 from ..shared.saved_files import sample_digest
 from ..shared.unrecorded import unrecorded
 from .mode import Mode
@@ -38,25 +38,19 @@ class SavedModels:
         self._wait_for_files = wait_for_files
         self._expected: dict[str, str | None] = {}
 
-    def install(self) -> None:
-        replace(torch.serialization, "save", self._save)
-        torch.save = torch.serialization.save  # (pickle finds a function only if both names agree)
-        when_imported("safetensors.torch", lambda module: replace(module, "save_file", self._save))
-        when_imported("safetensors.torch", lambda module: replace(module, "load_file", self._load))
-
     def checks(self, path: str) -> bool:
         return path in self._expected
 
     def begin_checking(self) -> None:
-        sys.addaudithook(self._on_event)
-        sys.addaudithook(self._on_open)
+        points.AUDIT.set(Feature.REPLAY, self._on_event)
+        points.LOAD.set(Feature.REPLAY, self._load)
         atexit.register(lambda: self._check(list(self._expected)))
         os.register_at_fork(after_in_child=self._expected.clear)
 
-    def _save(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    def save(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
         is_in_loop = self._mode.is_in_loop
         with unrecorded:
-            result = original(*args, **kwargs)
+            result = proceed(*args, **kwargs)
         if path := _find_path(args[1] if args[1:] else kwargs.get("f", kwargs.get("filename"))):
             self._expected.pop(path, None)
             if is_in_loop and self._mode.replays:
@@ -67,6 +61,8 @@ class SavedModels:
 
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Follow a script that saves under a temporary name, or copies its last checkpoint to its best one."""
+        if event == "open" and arguments[2] & os.O_ACCMODE == os.O_RDONLY:
+            self._before_read(arguments[0])
         if event not in ("os.rename", "shutil.copyfile", "os.remove") or not self._mode.is_in_loop:
             return
         source, target = map(_find_path, arguments[:2])
@@ -76,14 +72,10 @@ class SavedModels:
         if event != "shutil.copyfile":
             self._expected.pop(source, None)
 
-    def _on_open(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event == "open" and arguments[2] & os.O_ACCMODE == os.O_RDONLY:
-            self._before_read(arguments[0])
-
-    def _load(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    def _load(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
         """safetensors raises no audit event."""
         self._before_read(args[0] if args else kwargs.get("filename"))
-        return original(*args, **kwargs)
+        return proceed(*args, **kwargs)
 
     def _before_read(self, name: object) -> None:
         if self._expected and self._mode.is_in_loop and (path := _find_path(name)) in self._expected:

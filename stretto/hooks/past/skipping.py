@@ -10,20 +10,20 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 
-from ..accumulation.examples import can_imitate, is_plain
 from ..calls.call import Call, asks_for_shape, find_target, ignores_values, name_of, selects_by_mask
 from ..calls.effects import read_effects
+from ..calls.outputs import Outputs, can_imitate, is_plain
 from ..calls.trees import leaves, map_leaves
-from ..data import RankData
-from ..data.optional_numpy import HAS_NUMPY, np
 from ..data.random_streams import describe_generators, keeping_generators
+from ..data.rank_data import RankData
+from ..shared.optional_numpy import HAS_NUMPY, np
 from ..shared.reasons import Cause, because
 from ..shared.torch_internals import has_hooks, without_subclasses
 from ..shared.unrecorded import unrecorded
 from .copies import WeightCopies
 from .mode import Mode
 from .replay import Replay
-from .stand_ins import SMALL, Imitation, connect, mark, unmark
+from .stand_ins import SMALL, connect, imitate, keep_small, mark, unmark
 from .verdict import COPIED_WEIGHTS, KEPT_TENSOR, UNSEEN_READ, Verdict
 
 _UNRECORDED_READS: Final = {"equal", "allclose", "is_nonzero", "item", "tolist", "numpy", "__index__", "__dlpack__"}
@@ -45,7 +45,7 @@ class Skipping:
         self._training = data.controller.training
         self._replay = replay
         self._verdict = verdict
-        self._imitations: dict[int, Imitation] = {}
+        self._imitations: dict[int, Outputs] = {}
         self._attempts: dict[int, int] = {}
 
     def forget(self) -> None:
@@ -126,8 +126,8 @@ class Skipping:
         inputs = [x for x in call.other_tensors if x.requires_grad and not isinstance(x, nn.Parameter)]
         known = self._imitations.get(key)
         may_imitate = sizes is not None and not self._replay.has_diverged  # (a loop may wait for a certain output)
-        if known is not None and may_imitate and (result := known.make(sizes or [], inputs)) is not None:
-            return result
+        if known is not None and may_imitate and None not in (shapes := known.rules.predict(sizes)):
+            return known.fill(imitate(x, shape, inputs) for x, shape in zip(known.tensors, shapes, strict=True))
         if call.module is not None and any(map(has_hooks, call.module.modules())):
             return map_leaves(lambda x: x.clone() if is_plain(x) else x, self._make(call))
         is_watched = known is None and self._attempts.get(key, 0) < _ATTEMPTS
@@ -135,12 +135,16 @@ class Skipping:
         result = self._make(call)
         if is_watched:
             self._attempts[key] = self._attempts.get(key, 0) + 1
-        if sizes is not None and can_imitate(result):
-            if known is not None:
-                known.learn(sizes, result)
-            elif is_watched and before == self._read_effects(call):
-                self._imitations[key] = Imitation(sizes, result)
+        if sizes is not None and can_imitate(result) and (known or (is_watched and before == self._read_effects(call))):
+            self._learn(key, Outputs(sizes, result, keep_small))
         return map_leaves(lambda x: _disconnect(x, inputs), result)
+
+    def _learn(self, key: int, outputs: Outputs) -> None:
+        if (known := self._imitations.setdefault(key, outputs)).form == outputs.form:
+            known.learn(outputs)
+        else:  # It is never imitated again.
+            del self._imitations[key]
+            self._attempts[key] = _ATTEMPTS
 
     def _make(self, call: Call) -> Any:
         """Shared micro-batches have generators of their own, so the script's must not advance."""
@@ -152,7 +156,7 @@ class Skipping:
     def _read_effects(self, call: Call) -> object:
         """Random numbers count if the script's later batches depend on them."""
         draws_count = (self._streams.keeps_all or self._streams.keeps_orders) and not call.has_gradients
-        return call.module is not None and read_effects(call), draws_count and describe_generators()
+        return read_effects(call), draws_count and describe_generators()
 
 
 def _disconnect(x: Any, inputs: list[Tensor]) -> Any:

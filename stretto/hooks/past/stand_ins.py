@@ -13,9 +13,8 @@ from typing import Any, ClassVar, Final
 import torch
 from torch import Tensor
 
-from ..accumulation.examples import is_plain
-from ..calls.outputs import Shape, ShapeRules
-from ..calls.trees import leaves, map_leaves, outline
+from ..calls.outputs import TensorExample
+from ..calls.trees import leaves
 from ..shared.torch_internals import without_subclasses
 
 SMALL: Final = 1 << 14
@@ -60,7 +59,7 @@ def settle(x: Tensor, value: Tensor) -> None:
 
 
 class _Skipped(torch.autograd.Function):
-    """Connects a result to its inputs, so that a script finds the gradients that it expects there."""
+    """A link from a result to its inputs, so that a script finds the gradients that it expects there."""
 
     @staticmethod
     def forward(ctx: Any, value: list[Tensor], *inputs: Tensor) -> Tensor:
@@ -80,45 +79,16 @@ def connect(value: Tensor, inputs: Sequence[Tensor]) -> Tensor:
     return result
 
 
-class _Sample:
-    """A small tensor, or one element of a large one."""
-
-    def __init__(self, x: Tensor) -> None:
-        self._requires_grad = x.requires_grad
-        self._first = x.detach()[(0,) * x.ndim].clone() if x.numel() else x.new_zeros(())
-        self._values = x.detach().clone() if x.numel() <= SMALL else self._first
-
-    def imitate(self, shape: Shape, inputs: Sequence[Tensor]) -> Tensor:
-        x = self._values if self._values.shape == shape else self._first.expand(shape)
-        x = x.clone() if math.prod(shape) <= SMALL else x
-        return connect(x, inputs) if self._requires_grad else x
+def keep_small(x: Tensor) -> Tensor:
+    """Return a copy of a small tensor, or one element of a large one."""
+    return (x if x.numel() <= SMALL else _take_first(x)).detach().clone()
 
 
-class Imitation:
-    """What one call has returned so far."""
-
-    def __init__(self, sizes: Sequence[int], result: Any) -> None:
-        self._form = _describe_form(result)
-        self._rules: ShapeRules | None = ShapeRules(sizes, _list_shapes(result))
-        self._samples = map_leaves(lambda x: _Sample(x) if is_plain(x) else None, result)
-
-    def learn(self, sizes: Sequence[int], result: Any) -> None:
-        if self._rules is not None and _describe_form(result) == self._form:
-            self._rules.learn(sizes, _list_shapes(result))
-        else:
-            self._rules = None
-
-    def make(self, sizes: Sequence[int], inputs: Sequence[Tensor]) -> Any:
-        """Return a result for arguments of these sizes; None if its shapes cannot be predicted."""
-        if self._rules is None or None in (shapes := self._rules.predict(sizes)):
-            return None
-        waiting = iter(shapes)
-        return map_leaves(lambda sample: sample and sample.imitate(next(waiting), inputs), self._samples)
+def _take_first(x: Tensor) -> Tensor:
+    return x[(0,) * x.ndim] if x.numel() else x.new_zeros(())
 
 
-def _list_shapes(result: Any) -> list[Shape]:
-    return [tuple(x.shape) for x in leaves(result) if is_plain(x)]
-
-
-def _describe_form(result: Any) -> object:
-    return outline(lambda x: (x.ndim, x.requires_grad) if is_plain(x) else None, result)
+def imitate(like: TensorExample, shape: Any, inputs: Sequence[Tensor]) -> Tensor:
+    x: Tensor = like.values if like.values.shape == shape else _take_first(like.values).expand(shape)
+    x = x.clone() if math.prod(shape) <= SMALL else x
+    return connect(x, inputs) if like.requires_grad else x

@@ -8,15 +8,19 @@ from contextlib import nullcontext, suppress
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary, ref
 
+import torch
 from torch.optim import Optimizer
 from torch.utils.data import get_worker_info
 
-from ..data import RankData
+from ..data.rank_data import RankData
+from ..intercept import points
+from ..intercept.patch import Function
 from ..messages.leader import Briefing, TrainingHistory
 from ..messages.rounds import Arrival, Proposal
 from ..settings import Settings
 from ..shared.devices import check_not_captured
 from ..shared.evaluations import find_loss
+from ..shared.features import Feature
 from ..shared.unrecorded import unrecorded
 from ..step.optimizer_calls import ParameterSet
 from ..step.values import EpochProgress
@@ -61,9 +65,6 @@ class Rank:
         self._modules = modules
         self._schedules = schedules
         self._learning_rates = LearningRates(settings.options.lr_factor)
-        self._step_callbacks: list[Callable[[], None]] = []
-        self._update_callbacks: list[Callable[[], None]] = []
-        self._first_sync_callbacks: list[Callable[[], None]] = []
         self.clock = WorkClock()
         self._interval = IntervalTimer(self.clock)
         self.leader = Leader(settings, data.controller, self.clock)
@@ -118,6 +119,17 @@ class Rank:
         self._updated: ParameterSet | None = None  # None if the call does not count.
         self._updated_in_backward: dict[ParameterSet, None] = {}  # Hooks may call step() for each parameter.
 
+    def install(self) -> None:
+        points.BACKWARD.set(Feature.RANK, self._backward)
+        points.SCALE.set(Feature.RANK, self.backward.scale)
+        points.SHARDED_SCALE.set(Feature.RANK, self.backward.scale)
+        points.CLIP_NORM.set(Feature.RANK, self.gradients.clip)
+        points.SCALER_STEP.set(Feature.RANK, self._step_scaler)
+        points.NEW_LAMBDA_LR.set(Feature.RANK, self.overflows.add_scheduler)
+        points.NEW_PLATEAU.set(Feature.RANK, self.plateaus.setdefault)
+        if self._settings.options.last_step is not None:
+            points.ZERO_GRAD.set(Feature.RANK, self._on_zero_grad)
+
     @unrecorded
     def add_optimizer(self, optimizer: Optimizer) -> None:
         """Number the optimizers in the order of their creation. The order of their steps may differ by machine."""
@@ -131,17 +143,6 @@ class Rank:
             optimizer.register_state_dict_post_hook(self._save_step)
         self.clock.lap()
         self._leave_optimizer()  # (an exception may have left a step of the optimizer that this one replaces)
-
-    def add_step_callback(self, callback: Callable[[], None]) -> None:
-        self._step_callbacks.append(callback)
-
-    def add_update_callback(self, callback: Callable[[], None]) -> None:
-        """Call it before each ``optimizer.step()``."""
-        self._update_callbacks.append(callback)
-
-    def add_first_sync_callback(self, callback: Callable[[], None]) -> None:
-        """Call it before the run learns the recipe."""
-        self._first_sync_callbacks.append(callback)
 
     @property
     def optimizers(self) -> list[Optimizer]:
@@ -193,18 +194,28 @@ class Rank:
 
     # backward()
 
-    def before_backward(self, output: object) -> None:
-        if self._is_linked and not self.backward.depth and self._outermost is None:
+    def _backward(self, proceed: Function, tensors: Any, /, *args: Any, **kwargs: Any) -> None:
+        self._before_backward(tensors[0] if isinstance(tensors, (list, tuple)) and tensors else tensors)
+        try:
+            if (factor := self._controller.work.loss_scale(self._data.slices.latest)) != 1:
+                with torch.enable_grad():
+                    tensors = tensors * factor if isinstance(tensors, torch.Tensor) else [x * factor for x in tensors]
+            proceed(tensors, *args, **kwargs)
+        finally:
+            self.gradients.end_backward()
+        self._after_backward()
+
+    def _before_backward(self, output: object) -> None:
+        if self._is_linked and self._outermost is None:
             self.backward.count_pass()
             if self._model is None and not self._settings.parent_has_optimizer and get_worker_info() is None:
                 self._by_hand.check(output, has_optimizer=self._created > 0)
         if self.saves is not None:
             self.saves.before_backward()
         self._data.on_backward()
-        if self._is_linked and not self.backward.depth:
+        if self._is_linked:
             self._count_loss(output)
             self.gradients.begin_backward()
-        self.backward.depth += 1
 
     def skip_backward(self) -> None:
         """Count a backward pass that another machine computes."""
@@ -231,20 +242,7 @@ class Rank:
         if self._connection is not None:
             self._connection.publish_false_past()
 
-    @property
-    def loss_scale(self) -> float:
-        """The factor on the loss of this backward pass.
-
-        A nested backward pass, as of activation checkpointing, gets gradients that are scaled already.
-        """
-        return 1.0 if self.backward.depth > 1 else self._controller.work.loss_scale(self._data.slices.latest)
-
-    def after_backward(self, *, has_failed: bool) -> None:
-        self.backward.depth -= 1
-        if not self.backward.depth:
-            self.gradients.end_backward()
-        if self.backward.depth or has_failed:
-            return
+    def _after_backward(self) -> None:
         if updated := self._updated_in_backward:
             self._updated_in_backward = {}
             self._after_updates(updated)
@@ -264,8 +262,7 @@ class Rank:
         """Return the arguments for the step, if they are to change."""
         if not self._is_linked:
             return None
-        for callback in self._update_callbacks:
-            callback()
+        points.BEFORE_UPDATE.fire()
         self._calls += 1
         self.add_optimizer(optimizer)
         parameters = self._find_parameter_set(optimizer)
@@ -332,7 +329,7 @@ class Rank:
             return
         self.gradients.check(optimizer)
         self._leave_optimizer()
-        if self.backward.depth:
+        if points.BACKWARD.is_running:
             self._updated_in_backward[self._updated] = None
         else:
             self._after_updates([self._updated])
@@ -342,6 +339,9 @@ class Rank:
         self._randomness.after_step()
         self.gradients.give_back()
         self._learning_rates.restore()
+
+    def _step_scaler(self, proceed: Function, scaler: object, /, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        return self.step_with_scaler(optimizer, lambda: proceed(scaler, optimizer, *args, **kwargs))
 
     def step_with_scaler(self, optimizer: Optimizer, step: Callable[[], T]) -> T:
         """Return ``step()``, of a ``GradScaler``. A step that it skips counts too, as it does for the script."""
@@ -395,8 +395,7 @@ class Rank:
         if self._controller.division.is_in_lockstep:
             self.clock.end_step(self._controller.work.workload)
             self.micro_batches.end_step(self._controller.work.workload)
-        for callback in self._step_callbacks:
-            callback()
+        points.STEP_END.fire()
         self.backward.count_step()
         self.losses.end_step(self._controller.work.contributed_micro_batches)
         self._data.on_step()
@@ -467,12 +466,9 @@ class Rank:
             self.before_save()
         self.past.on_epoch_end()
 
-    def on_zero_grad(self) -> None:
-        """Call it at ``zero_grad()``.
-
-        A library that skips the step that ``--steps`` names only drops the gradients.
-        """
-        if self._outermost is None and not self.backward.depth and self._has_attempted_last_step():
+    def _on_zero_grad(self, _: object) -> None:
+        """A library that skips the step that ``--steps`` names only drops the gradients."""
+        if self._outermost is None and not points.BACKWARD.is_running and self._has_attempted_last_step():
             self.before_save()
 
     def _has_attempted_last_step(self) -> bool:
@@ -484,8 +480,8 @@ class Rank:
     # Each sync point
 
     def _sync(self, model: RankModel, *, before_save: bool = False) -> None:
-        while self._first_sync_callbacks:
-            self._first_sync_callbacks.pop()()
+        if not self._controller.syncs.has_synced:
+            points.BEFORE_FIRST_SYNC.fire()
         with self._controller.interruptible(), self.past.syncing():
             self._controller.begin_sync(before_save=before_save)
             self.history.on_sync()
@@ -513,9 +509,7 @@ class Rank:
     def _describe(self, *, is_in_step: bool) -> Arrival:
         controller = self._controller
         rates = {name: [None if lr is None else float(lr) for lr in found] for name, found in self._rates.items()}
-        loss, loss_weight = (
-            self.losses.take()
-        )  # (before the clock is read: the time of the device belongs to the steps)
+        loss, loss_weight = self.losses.take()  # (first, since the time of the device belongs to the steps)
         is_saving = self.saves is not None and self.saves.is_syncing
         return Arrival(
             rank=self._connect().rank,

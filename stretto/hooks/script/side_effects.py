@@ -7,20 +7,20 @@ from typing import Final
 
 from torch.optim import Optimizer
 
+from ..calls.effects import SAMPLE_NUMEL, find_changes
 from ..shared.counters import read_counters
+from ..shared.parts import fingerprint
 from ..shared.reasons import Cause, because
 from ..shared.unrecorded import unrecorded
 from ..step.controller import StepController
 from .gradients.tiled import parameters_of
-from .model.modules import Modules, fingerprint
+from .model.modules import Modules
 
 _LONGEST_PAUSE: Final = 64
-_FROZEN_SAMPLE: Final = 1 << 12
-"""The elements of each frozen parameter that are compared. A pretrained model has hundreds of large ones."""
 
 
 class SideEffects:
-    """Compares untrained parameters, buffers and the counters of the framework's object around a micro-batch.
+    """A snapshot of untrained parameters, buffers and the counters of the framework's object before a micro-batch.
 
     That takes time, so it looks at one micro-batch in the steps 2, 4, 8, 16 and 32, and then in every 64th. The first
     step may set a model up. The running statistics of batch norm do not count, since a training does not read them.
@@ -44,9 +44,7 @@ class SideEffects:
         if controller.counter.completed_steps == self._step or controller.training.recipe.micro_batches == 1:
             return
         self._step = controller.counter.completed_steps
-        self._steps = (
-            self._steps + 1 if controller.training.recipe is self._recipe else 1
-        )  # (each training has its own)
+        self._steps = self._steps + 1 if controller.training.recipe is self._recipe else 1  # (of this training)
         self._recipe = controller.training.recipe
         is_due = self._steps.bit_count() == 1 or self._steps % _LONGEST_PAUSE == 0
         if is_due and self._steps > 1 and controller.training.deviation is None:
@@ -61,7 +59,7 @@ class SideEffects:
         """
         is_same_step = self._controller.work.plan is not None and self._controller.counter.completed_steps == self._step
         if self._before and is_same_step:
-            changed = (key[0] for key, value in self._read() if self._before.get(key, value) != value)
+            changed = (key[0] for key in find_changes(self._before, dict(self._read())) if key in self._before)
             if name := next(changed, None):
                 self._controller.training.note_deviation(because(Cause.CHANGES_WITH_MICRO_BATCHES, name))
         if not may_go_on:
@@ -76,5 +74,5 @@ class SideEffects:
             frozen = {name: p for name, p in module.parameters.items() if id(p) not in trained}
             for name, x in (frozen if module.is_norm else frozen | module.buffers).items():
                 # FSDP and offloading swap tensors. Only those are compared that have the same form both times.
-                if found := fingerprint(x, _FROZEN_SAMPLE) if name in frozen else fingerprint(x):
+                if found := fingerprint(x, SAMPLE_NUMEL) if name in frozen else fingerprint(x):
                     yield (f"{module.kind}.{name}", (id(module), type(x), x.shape, x.dtype)), found

@@ -187,7 +187,7 @@ _KEPT_LAPS: Final = 9
 
 
 class Stopwatch:
-    """Adds up the time inside ``with``, until a lap ends."""
+    """The time spent inside ``with``, until a lap ends."""
 
     def __init__(self) -> None:
         self._laps = deque[float](maxlen=_KEPT_LAPS)

@@ -9,14 +9,16 @@ import atexit
 import os
 import sys
 from collections.abc import Callable
-from functools import wraps
+from functools import partial
 from typing import Any, Final
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from ..data.random_streams import is_main_thread
-from ..shared.import_watch import when_imported
+from ..intercept import points
+from ..intercept.patch import Function
+from ..shared.features import Feature
 from ..shared.torch_internals import local_tensor
 from ..shared.unrecorded import unrecorded
 from ..step.controller import StepController
@@ -29,7 +31,7 @@ _SAMPLED_WEIGHTS: Final = 16
 
 
 class UnannouncedSaves:
-    """Create it when the training of a script with one rank begins. ``sync`` makes a full sync point."""
+    """The handlers that let a script with one rank make a full sync point, by ``sync``, before it uses its model."""
 
     def __init__(
         self, controller: StepController, leader: Leader, tensors: TrainedTensors, sync: Callable[[], None]
@@ -44,6 +46,9 @@ class UnannouncedSaves:
         self._after_step: tuple[int, Tensor] | None = None
         """None once this step has had its question."""
         atexit.register(self._before_exit)
+        points.EVAL.set(Feature.ONE_MODEL, partial(_call_first, self.before_read))
+        points.STATE_DICT.set(Feature.ONE_MODEL, partial(_call_first, self.before_read))
+        points.SAVE.set(Feature.ONE_MODEL, partial(_call_first, self.before_save))
 
     def after_step(self) -> None:
         training = self._controller.training
@@ -104,22 +109,7 @@ class UnannouncedSaves:
             return len(living), local_tensor(living[-1]).flatten()[:_SAMPLED_WEIGHTS].clone()
 
 
-def follow_saves(find: Callable[[], UnannouncedSaves | None]) -> None:
-    """Patch the functions by which a script turns to its finished model."""
-
-    def call_before(owner: object, name: str, method: Callable[[UnannouncedSaves], None]) -> None:
-        original = getattr(owner, name)
-
-        @wraps(original)
-        def patched(*args: Any, **kwargs: Any) -> Any:
-            if not torch.compiler.is_compiling() and (saves := find()) is not None:
-                method(saves)
-            return original(*args, **kwargs)
-
-        setattr(owner, name, patched)
-
-    for name in ("eval", "state_dict"):
-        call_before(nn.Module, name, UnannouncedSaves.before_read)
-    call_before(torch.serialization, "save", UnannouncedSaves.before_save)
-    torch.save = torch.serialization.save  # (pickle finds a function only if both names agree)
-    when_imported("safetensors.torch", lambda module: call_before(module, "save_file", UnannouncedSaves.before_save))
+def _call_first(callback: Callable[[], None], proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
+    if not torch.compiler.is_compiling():
+        callback()
+    return proceed(*args, **kwargs)

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 import torch
 from torch import Tensor
 from torch.nn.parameter import Parameter, is_lazy
 
-from .checksum import inner_tensors
+from .checksum import checksum, inner_tensors
 from .torch_internals import has_storage, local_tensor
+from .unrecorded import unrecorded
+
+_SAMPLE_NUMEL: Final = 1 << 16
 
 
 def local_part(p: Tensor) -> Tensor:
@@ -26,3 +30,13 @@ def plain_parts(name: str, x: Tensor) -> Iterator[tuple[str, Tensor]]:
             yield from plain_parts(f"{name}.{key}", part.detach())
     elif x.numel() and has_storage(x) and not x.is_meta and x.untyped_storage().nbytes():
         yield name, x.int_repr() if x.is_quantized else x
+
+
+@unrecorded
+def fingerprint(x: Tensor, numel: int = _SAMPLE_NUMEL) -> list[int]:
+    """Return checksums of evenly spaced elements, so that a large frozen model costs little; none if unreadable."""
+    try:
+        parts = [part.reshape(-1) for _, part in plain_parts("", local_part(x))]
+        return [checksum(part[:: len(part) // numel | 1]) for part in parts]
+    except Exception:  # (a subclass of Tensor may raise anything)
+        return []

@@ -47,6 +47,10 @@ def own_parameters(module: nn.Module) -> Mapping[str, nn.Parameter | None]:
     return module._parameters
 
 
+def has_parameters(module: nn.Module) -> bool:
+    return next(nn.Module.parameters(module), None) is not None
+
+
 def own_buffers(module: nn.Module) -> Mapping[str, Tensor | None]:
     """Return the dict in which a module keeps its buffers, without those of its children. It shows later changes."""
     return module._buffers

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
-from functools import wraps
-from typing import Final, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from contextlib import ContextDecorator
+from typing import Final
 
 
-class _Unrecorded(threading.local):
+class _Unrecorded(threading.local, ContextDecorator):
     """A context and a decorator. ``depth`` is 0 outside of it."""
 
     depth = 0
@@ -21,14 +17,6 @@ class _Unrecorded(threading.local):
 
     def __exit__(self, *_: object) -> None:
         self.depth -= 1
-
-    def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
-        @wraps(function)
-        def call(*args: P.args, **kwargs: P.kwargs) -> T:
-            with self:
-                return function(*args, **kwargs)
-
-        return call
 
 
 unrecorded: Final = _Unrecorded()

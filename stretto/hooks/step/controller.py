@@ -31,7 +31,7 @@ from .counter import StepCounter
 from .divisions import RankDivision
 from .optimizer_calls import ParameterSet
 from .orders import RunOrders
-from .phases import Call, Phases
+from .phases import PhaseEvent, Phases
 from .sync_points import SyncSchedule
 from .training import ScriptTraining
 from .values import Contribution, EpochProgress, StepPlan
@@ -82,19 +82,19 @@ class StepController:
 
     def begin_step(self, count: int, *, scales_loss: bool = False) -> StepPlan:
         """Plan a step of ``count`` micro-batches, if the division assigns them."""
-        self._phases.advance(Call.BEGIN_STEP)
+        self._phases.advance(PhaseEvent.BEGIN_STEP)
         self.counter.set_step_begun(True)
         return self.work.begin(count, scales_loss=scales_loss)
 
     def begin_passes(self, count: int) -> StepPlan:
         """Plan the backward passes up to a plain loop's next all-reduce. Its step may have further ones."""
-        self._phases.advance(Call.BEGIN_STEP)
+        self._phases.advance(PhaseEvent.BEGIN_STEP)
         self.drop_plan()
         return self.work.begin(count, scales_loss=False)
 
     def end_passes(self, count: int) -> None:
         """Call it before that all-reduce, with the number of passes that the loop has really made."""
-        self._phases.advance(Call.AFTER_BACKWARD)
+        self._phases.advance(PhaseEvent.AFTER_BACKWARD)
         self.work.shorten(count)
 
     def drop_plan(self) -> None:
@@ -104,7 +104,7 @@ class StepController:
 
     def after_backward(self) -> bool:
         """Return whether an all-reduce follows. Without an adapter, any backward pass may be the last of its step."""
-        self._phases.advance(Call.AFTER_BACKWARD)
+        self._phases.advance(PhaseEvent.AFTER_BACKWARD)
         return self.all_reduce.is_owed and not self.all_reduce.is_accumulating
 
     def finish_locally(self) -> float:
@@ -112,12 +112,12 @@ class StepController:
 
         That is safer than a factor on the loss, which would count twice in a backward pass with two stages.
         """
-        self._phases.advance(Call.FINISH_LOCALLY)
+        self._phases.advance(PhaseEvent.FINISH_LOCALLY)
         return self.work.local_factor
 
     def contribute(self, *, can_recompute: bool = False) -> Contribution:
         """Describe the gradients for the all-reduce. ``can_recompute``: whether the script has all micro-batches."""
-        self._phases.advance(Call.CONTRIBUTE)
+        self._phases.advance(PhaseEvent.CONTRIBUTE)
         return self.work.describe(can_recompute=can_recompute)
 
     def on_reduced(self, offered: Contribution, answer: Proceed) -> float:
@@ -125,7 +125,7 @@ class StepController:
 
         If the answer has micro-batches to ``recompute``, the rank computes them, and contributes again.
         """
-        self._phases.advance(Call.RECOMPUTE if answer.recompute else Call.END_ALL_REDUCE)
+        self._phases.advance(PhaseEvent.RECOMPUTE if answer.recompute else PhaseEvent.END_ALL_REDUCE)
         if answer.needs_sync:
             self.syncs.request_sync()
         if answer.recompute:
@@ -138,7 +138,7 @@ class StepController:
 
     def end_step(self, parameters: ParameterSet, epoch: EpochProgress) -> None:
         """Call it when an optimizer has updated these parameters, or has skipped that."""
-        self._phases.advance(Call.END_STEP)
+        self._phases.advance(PhaseEvent.END_STEP)
         has_trained = self.orders.may_update(parameters)
         added_steps = self.counter.count_update(parameters)
         self.syncs.on_update(added_steps, epoch, has_trained=has_trained)
@@ -147,7 +147,7 @@ class StepController:
 
     def abandon_step(self, continue_from: int | None = None) -> None:
         """Drop the step in progress, if there is one. The count may continue from another step of the run."""
-        self._phases.advance(Call.ABANDON_STEP)
+        self._phases.advance(PhaseEvent.ABANDON_STEP)
         self._clear_work()
         if continue_from is not None:
             self.syncs.on_jump(continue_from - self.counter.global_step)
@@ -156,13 +156,13 @@ class StepController:
     def begin_sync(self, *, before_save: bool = False) -> None:
         """Call it before the rank waits at a sync point."""
         is_inside_step = self.work.plan is not None or self.all_reduce.is_owed  # (a signal handler saves anywhere)
-        self._phases.advance(Call.BEGIN_SYNC)
+        self._phases.advance(PhaseEvent.BEGIN_SYNC)
         self._is_sync_inside_step = is_inside_step
         self.syncs.begin(before_save=before_save)
 
     def end_sync(self, orders: Resume, *, before_save: bool = False) -> None:
         """Follow the new orders: how long to train, with which assignments, and how far to fast-forward first."""
-        self._phases.advance(Call.END_SYNC_INSIDE_STEP if self._is_sync_inside_step else Call.END_SYNC)
+        self._phases.advance(PhaseEvent.END_SYNC_INSIDE_STEP if self._is_sync_inside_step else PhaseEvent.END_SYNC)
         self.training.settle_division()
         self.syncs.end(before_save=before_save)
         self.all_reduce.follow(orders)
@@ -177,7 +177,7 @@ class StepController:
             yield
         finally:
             if self._phases.is_waiting:
-                self._phases.advance(Call.INTERRUPT)
+                self._phases.advance(PhaseEvent.INTERRUPT)
 
     def _clear_work(self) -> None:
         self.counter.set_step_begun(False)

@@ -1,7 +1,8 @@
 """What the run has told a rank: which work is its own, and how far it must fast-forward first.
 
 A rank *fast-forwards* through the steps that the run has made without it. Its script runs its loop, so that the loader
-and the scheduler advance, but it contributes nothing and its optimizer changes nothing.
+and the scheduler advance, but it contributes nothing and its optimizer changes nothing. With divided
+epochs it never does: it trains at once, and ``data/bookmark.py`` leaves out the finished batches.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ class RunOrders:
 
     def fast_forwards(self, step: int) -> bool:
         """Return whether the run has made this step without this script."""
-        return step <= self._training.division.fast_forward_until(self.latest)
+        return step <= self.latest.fast_forward_until
 
     @property
     def is_fast_forwarding(self) -> bool:

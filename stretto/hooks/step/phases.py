@@ -29,7 +29,7 @@ class Phase(Enum):
     """An exception, such as that of Ctrl-C, has ended one of these waits. The script may catch it and go on."""
 
 
-class Call(Enum):
+class PhaseEvent(Enum):
     BEGIN_STEP = auto()
     AFTER_BACKWARD = auto()
     FINISH_LOCALLY = auto()
@@ -46,28 +46,28 @@ class Call(Enum):
 
 # A script may skip its backward pass or its update, repeat either, and save at any point.
 _WHILE_SCRIPT_RUNS: Final = {
-    Call.BEGIN_STEP: Phase.COMPUTING,
-    Call.AFTER_BACKWARD: Phase.COMPUTING,
-    Call.FINISH_LOCALLY: Phase.UPDATING,
-    Call.END_STEP: Phase.IDLE,
-    Call.ABANDON_STEP: Phase.IDLE,
-    Call.BEGIN_SYNC: Phase.SYNCING,
+    PhaseEvent.BEGIN_STEP: Phase.COMPUTING,
+    PhaseEvent.AFTER_BACKWARD: Phase.COMPUTING,
+    PhaseEvent.FINISH_LOCALLY: Phase.UPDATING,
+    PhaseEvent.END_STEP: Phase.IDLE,
+    PhaseEvent.ABANDON_STEP: Phase.IDLE,
+    PhaseEvent.BEGIN_SYNC: Phase.SYNCING,
 }
-TRANSITIONS: Final[dict[Phase, dict[Call, Phase]]] = {
+TRANSITIONS: Final[dict[Phase, dict[PhaseEvent, Phase]]] = {
     Phase.IDLE: _WHILE_SCRIPT_RUNS,
-    Phase.COMPUTING: {**_WHILE_SCRIPT_RUNS, Call.CONTRIBUTE: Phase.REDUCING},
+    Phase.COMPUTING: {**_WHILE_SCRIPT_RUNS, PhaseEvent.CONTRIBUTE: Phase.REDUCING},
     Phase.REDUCING: {
-        Call.AFTER_BACKWARD: Phase.REDUCING,  # Another thread may compute gradients, as for a saliency map.
-        Call.RECOMPUTE: Phase.COMPUTING,
-        Call.END_ALL_REDUCE: Phase.UPDATING,
-        Call.INTERRUPT: Phase.INTERRUPTED,
+        PhaseEvent.AFTER_BACKWARD: Phase.REDUCING,  # Another thread may compute gradients, as for a saliency map.
+        PhaseEvent.RECOMPUTE: Phase.COMPUTING,
+        PhaseEvent.END_ALL_REDUCE: Phase.UPDATING,
+        PhaseEvent.INTERRUPT: Phase.INTERRUPTED,
     },
-    Phase.UPDATING: {**_WHILE_SCRIPT_RUNS, Call.CONTRIBUTE: Phase.REDUCING},  # L-BFGS repeats its closure.
+    Phase.UPDATING: {**_WHILE_SCRIPT_RUNS, PhaseEvent.CONTRIBUTE: Phase.REDUCING},  # L-BFGS repeats its closure.
     Phase.SYNCING: {
-        Call.END_SYNC: Phase.IDLE,
-        Call.END_SYNC_INSIDE_STEP: Phase.COMPUTING,
-        Call.AFTER_BACKWARD: Phase.SYNCING,
-        Call.INTERRUPT: Phase.INTERRUPTED,
+        PhaseEvent.END_SYNC: Phase.IDLE,
+        PhaseEvent.END_SYNC_INSIDE_STEP: Phase.COMPUTING,
+        PhaseEvent.AFTER_BACKWARD: Phase.SYNCING,
+        PhaseEvent.INTERRUPT: Phase.INTERRUPTED,
     },
     Phase.INTERRUPTED: _WHILE_SCRIPT_RUNS,
 }
@@ -83,7 +83,7 @@ class Phases:
     def __init__(self) -> None:
         self.current = Phase.IDLE
 
-    def advance(self, call: Call) -> None:
+    def advance(self, call: PhaseEvent) -> None:
         """Enter the phase that follows this call.
 
         Raises:

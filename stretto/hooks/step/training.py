@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from ..settings import Settings
+from ..shared.features import Feature
 from ..shared.reasons import Reason
 from ..shared.recipes import Recipe
-from .divisions import RankDivision, choose_division, choose_later_division
+from .divisions import FEATURES, RankDivision, choose_division, choose_later_division
 
 
 class ScriptTraining:
@@ -45,6 +46,11 @@ class ScriptTraining:
             return False
         return self._division_of_run is None or self.recipe.micro_batches > 1
 
+    @property
+    def unused_features(self) -> frozenset[Feature]:
+        """The features that only other divisions need. The first steps need all, since they show the division."""
+        return frozenset() if self._division_of_run is None else FEATURES - self._division_of_run.features
+
     def adopt_recipe(self, recipe: Recipe, *, has_told_length: bool) -> None:
         """Change to the division that suits this recipe, unless that would change a ``len()`` that the script has."""
         self.recipe = recipe
@@ -60,7 +66,7 @@ class ScriptTraining:
             self._change_division(wanted, has_told_length=has_told_length)
 
     def _change_division(self, wanted: RankDivision, *, has_told_length: bool) -> None:
-        if not has_told_length or self.division.shards_epochs == wanted.shards_epochs:
+        if not has_told_length or self.division.is_in_lockstep == wanted.is_in_lockstep:
             self.division = wanted
 
     def settle_division(self) -> None:

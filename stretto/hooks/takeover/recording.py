@@ -1,29 +1,31 @@
-"""Records the calls that a loop makes between drawing a batch and its backward pass."""
+"""Records the calls that a loop makes between drawing a batch and its backward pass, and repeats them."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import count
 from threading import get_ident
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
-from ..accumulation.tape import refer_to
 from ..calls.call import Call
 from ..calls.effects import read_effects
-from ..calls.trees import map_leaves
+from ..calls.outputs import list_sizes
+from ..calls.tape import RecordedCall
+from ..calls.trees import leaves, list_tensors
+from ..intercept import points
+from ..intercept.patch import Function
+from ..shared.features import Feature
 from ..shared.torch_internals import remove_function_mode, without_modes
-from .forward_pass import ForwardPass, Statement, Variable, list_tensors
 
 _MOST_STATEMENTS: Final = 5000
 
 
 class Recording(TorchFunctionMode):
-    """It sees this thread's calls from its creation until :meth:`close`, and keeps none of their results alive."""
+    """The calls of this thread, from its creation until :meth:`close`. It keeps none of their results alive."""
 
     def __init__(self, batch: Sequence[Tensor]) -> None:
         super().__init__()
@@ -34,19 +36,16 @@ class Recording(TorchFunctionMode):
         self._statements: list[Statement] = []
         self._thread: int | None = get_ident()  # None inside a recorded call, and at the end.
         self._can_repeat = True
-        original = self._original = nn.Module.__call__
-
-        def call(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
-            if torch.compiler.is_compiling() or not self._is_listening:
-                return original(module, *args, **kwargs)
-            return self._record(Call(original, args, kwargs, module))
-
-        self._patch = nn.Module.__call__ = call  # type: ignore[method-assign]
+        points.MODULE_CALL.set(Feature.TAKEOVER, self._on_module)
         self.__enter__()  # type: ignore[no-untyped-call]
 
     @property
     def _is_listening(self) -> bool:
         return self._thread == get_ident() and len(self._statements) < _MOST_STATEMENTS
+
+    def _on_module(self, proceed: Function, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+        call = Call(proceed, args, kwargs, module)
+        return self._record(call) if self._is_listening else call.make()
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if not self._is_listening or getattr(func, "__name__", "") == "backward":
@@ -69,15 +68,13 @@ class Recording(TorchFunctionMode):
     def _describe(self, call: Call) -> tuple[Statement, object] | None:
         """Return a call that has yet to be made, and the state that it must not change."""
         try:
-            arguments = map_leaves(self._find_variable, call.arguments)
+            recorded = RecordedCall(call, self._find_variable)
             state = _read_effects(call)
         except Exception:  # (a container of the script may refuse to be copied)
             return None
         changed = call.leaves[0] if call.name in ("register_hook", "__set__") else call.target
         target = self._numbers.get(changed, -1) if isinstance(changed, Tensor) else None
-        function = call.function
-        find_function = (lambda: function) if call.module is None else refer_to(call.module)
-        return Statement(find_function, arguments, call.has_gradients, call.autocast, [], target), state
+        return Statement(recorded, [], target), state
 
     def _number(self, tensors: Sequence[Tensor]) -> list[int]:
         numbers = [next(self._counter) for _ in tensors]
@@ -102,8 +99,7 @@ class Recording(TorchFunctionMode):
         self._thread = None
         self._statements = []
         remove_function_mode(self)
-        if nn.Module.__call__ is self._patch:
-            nn.Module.__call__ = self._original  # type: ignore[method-assign]
+        points.MODULE_CALL.set(Feature.TAKEOVER, None)
 
 
 def _read_effects(call: Call) -> object:
@@ -111,3 +107,61 @@ def _read_effects(call: Call) -> object:
         return None
     with without_modes():
         return read_effects(call)
+
+
+class Variable:
+    """The number of a tensor in a recording. The first ones are those of the batch."""
+
+    def __init__(self, number: int, *, requires_grad: bool) -> None:
+        self.number = number
+        self._requires_grad = requires_grad
+
+    def look_up(self, values: Mapping[int, Tensor]) -> Tensor:
+        if values[self.number].requires_grad != self._requires_grad:
+            raise ValueError("the recording lacks a call, such as that of a custom Function")
+        return values[self.number]
+
+
+class Statement(NamedTuple):
+    """One call. ``target`` is the number of the tensor that it changes, and -1 for one from before the step."""
+
+    call: RecordedCall
+    outputs: list[int]
+    target: int | None
+
+    @property
+    def inputs(self) -> set[int]:
+        return {x.number for x in leaves(self.call.arguments) if isinstance(x, Variable)}
+
+
+class ForwardPass:
+    """Those of the ``statements`` on which the loss depends. ``shapes`` are those of the recorded batch."""
+
+    def __init__(self, shapes: Sequence[Sequence[int]], statements: Sequence[Statement], loss: Variable) -> None:
+        self._shapes = shapes
+        self._loss = loss
+        self._statements: list[Statement] = []
+        needed = {loss.number}
+        for one in reversed(statements):
+            if one.target != -1 and not needed.isdisjoint([*one.outputs, one.target]):
+                self._statements.append(one)
+                needed |= one.inputs
+        self._statements.reverse()
+        self.uses_batch = min(needed) < len(shapes)
+
+    def run(self, batch: Sequence[Tensor], *, follows_sizes: bool) -> Tensor:
+        """Return the loss. With ``follows_sizes``, a number that was a size of the batch is taken for ``len(x)``."""
+        values = dict(enumerate(batch))
+        sizes: dict[int, int] = {}
+        for shape, x in zip(self._shapes, batch, strict=True):
+            pairs = zip(list_sizes(shape), list_sizes(x.shape), strict=True)
+            sizes |= {old: new for old, new in pairs if old != new and follows_sizes}
+
+        def fill(x: Any) -> Any:
+            if isinstance(x, Variable):
+                return x.look_up(values)
+            return sizes.get(x, x) if type(x) is int else x
+
+        for one in self._statements:
+            values.update(zip(one.outputs, one.call.make(fill), strict=True))
+        return self._loss.look_up(values)

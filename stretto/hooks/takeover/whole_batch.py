@@ -11,22 +11,19 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch import Tensor
 
-from ..accumulation.loop import is_ordinary
-from ..accumulation.sums import are_zero
-from ..data import RankData
+from ..calls.call import is_ordinary
+from ..calls.trees import list_tensors
 from ..data.passes import Pass
 from ..data.random_streams import keeping_generators, list_generator_owners
-from ..frameworks.patching import replace
-from ..loss.check import LossCheck
-from ..loss.weighing import has_several_ranks
-from ..script.gradients.tiled import parameters_of
+from ..data.rank_data import RankData
+from ..intercept import points
+from ..intercept.patch import Function
+from ..script.gradients.tiled import are_zero, parameters_of
 from ..script.rank import Rank
-from ..shared.torch_internals import never_compiled, without_modes
-from .forward_pass import ForwardPass, list_tensors
-from .recording import Recording
+from ..shared.features import Feature
+from ..shared.torch_internals import count_ranks, without_modes
+from .recording import ForwardPass, Recording
 
-_BACKWARD: Final = torch.autograd.backward
-"""PyTorch's own, without the hooks that weigh a slice."""
 _ROUNDING: Final = 1e-6
 _LEAST_COSINE: Final = 0.999
 """The weight of a slice changes how bfloat16 rounds its gradients."""
@@ -43,11 +40,14 @@ class _Slice(NamedTuple):
 class WholeBatch:
     """The recorded forward pass of a loop with one rank, whose steps each have one batch and one backward pass."""
 
-    def __init__(self, rank: Rank, data: RankData, loss_check: LossCheck) -> None:
+    def __init__(
+        self, rank: Rank, data: RankData, is_testing: Callable[[], bool], has_sums: Callable[[], bool]
+    ) -> None:
         self._rank = rank
         self._data = data
         self._controller = data.controller
-        self._loss_check = loss_check
+        self._is_testing = is_testing
+        self._has_sums = has_sums
         self._recording: Recording | None = None
         self._forward: ForwardPass | None = None
         self._slice: _Slice | None = None
@@ -55,10 +55,10 @@ class WholeBatch:
         self._thread: int | None = None  # The one that steps.
 
     def install(self) -> None:
-        replace(torch.autograd, "backward", never_compiled(self._backward))
-        self._data.watch_batches(self._on_batch)
-        self._rank.add_update_callback(self._stop_recording)
-        self._rank.add_step_callback(self._on_step)
+        points.BATCH.set(Feature.TAKEOVER, self._on_batch)
+        points.BACKWARD.set(Feature.TAKEOVER, self._backward)
+        points.BEFORE_UPDATE.set(Feature.TAKEOVER, self._stop_recording)
+        points.STEP_END.set(Feature.TAKEOVER, self._on_step)
         self._rank.gradients.compute_whole_batch = self._compute
 
     def _on_batch(self, current: Pass, batch: object) -> None:
@@ -67,22 +67,21 @@ class WholeBatch:
         self._stop_recording()
         self._slice = None
         if self._data.slices.latest is None:
-            if self._loss_check.is_watching and not (self._passes or has_several_ranks()):  # Nothing is compiled now.
+            if self._is_testing() and not (self._passes or count_ranks() > 1):  # Nothing is compiled now.
                 self._recording = Recording(list_tensors(batch))
         elif self._forward is not None and self._controller.all_reduce.is_needed:
-            with without_modes() if self._loss_check.is_watching else nullcontext():
+            with without_modes() if self._is_testing() else nullcontext():
                 states = [owner.get_rng_state() for owner in list_generator_owners()]
             self._slice = _Slice(current, list_tensors(batch), states)
 
-    def _backward(self, original: Callable[..., None], /, tensors: Any, *args: Any, **kwargs: Any) -> None:
-        if not self._rank.backward.depth:
-            self._passes += 1
-            if self._passes > 1 or not is_ordinary(tensors, *args, **kwargs):
-                self._forward = None
-            elif self._recording is not None:
-                forward = self._recording.finish(self._rank.backward.unscale(tensors))
-                self._forward = None if self._has_earlier_gradients() else forward
-        original(tensors, *args, **kwargs)
+    def _backward(self, proceed: Function, /, tensors: Any, *args: Any, **kwargs: Any) -> None:
+        self._passes += 1
+        if self._passes > 1 or not is_ordinary(tensors, *args, **kwargs):
+            self._forward = None
+        elif self._recording is not None:
+            forward = self._recording.finish(self._rank.backward.unscale(tensors))
+            self._forward = None if self._has_earlier_gradients() else forward
+        proceed(tensors, *args, **kwargs)
 
     def _has_earlier_gradients(self) -> bool:
         with without_modes():
@@ -133,7 +132,7 @@ class WholeBatch:
         pairs = [(p.grad, gradient) for p, gradient in self._find_gradients(loss).items()]
         if any((own is None) != (gradient is None) for own, gradient in pairs):
             return False
-        return self._loss_check.has_sums or not _differ_in_direction([pair for pair in pairs if pair[0] is not None])
+        return self._has_sums() or not _differ_in_direction([pair for pair in pairs if pair[0] is not None])
 
     def _find_gradients(self, loss: Tensor) -> dict[Tensor, Tensor | None]:
         """The parameters keep those that they have. ``autograd.grad()`` would fail with reentrant checkpointing."""
@@ -142,8 +141,8 @@ class WholeBatch:
         try:
             for p in kept:
                 p.grad = None
-            with self._rank.backward.unobserved(), torch.enable_grad():
-                _BACKWARD(loss if scaler is None else loss * scaler.scale)
+            with torch.enable_grad():
+                points.BACKWARD.run(loss if scaler is None else loss * scaler.scale)
             return {p: p.grad for p in kept}
         finally:
             for p, gradient in kept.items():

@@ -44,7 +44,7 @@ class StepLoop:
         self._controller.training.end_first_steps(self._recipe, has_told_length=False)
         if toy.hides_gradients:
             self._controller.all_reduce.give_up("the toy")
-        self._is_sliced = self._controller.division.cuts_batches
+        self._is_sliced = self._controller.division.cut is not None
         self._read_ahead = toy.read_ahead if self._is_sliced else 0
         self._loaded: dict[int, StepAssignment] = {}
         """By step, the assignment by which the loader has cut its slices."""
@@ -152,7 +152,8 @@ class StepLoop:
     def _slice(self, step: int, batch: int) -> range:
         size = self._recipe.batch_size
         number = (step - 1) % self._size * self._recipe.micro_batches + batch
-        return self._controller.division.cut(self._loaded[step], size, size, number)
+        cut = self._controller.division.cut
+        return range(size) if cut is None else cut(self._loaded[step], size, size, number)
 
     def _all_reduce(self, step: int) -> Pauses:
         command = self._command

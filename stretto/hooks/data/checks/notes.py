@@ -9,7 +9,7 @@ from typing import Final
 _MAX_LINES: Final = 8
 
 
-class Notes:
+class DataWarnings:
     def __init__(self, say: Callable[[str], None]) -> None:
         self._say = say
         self._said: set[str] = set()

@@ -16,7 +16,7 @@ from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset, get_wor
 
 from ...messages.data import Measure
 from ...shared.counters import read_counters
-from ..optional_numpy import HAS_NUMPY, np
+from ...shared.optional_numpy import HAS_NUMPY, np
 from ..random_streams import CommonState, RandomStreams
 
 _SAMPLES: Final = 12

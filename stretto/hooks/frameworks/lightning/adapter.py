@@ -12,10 +12,11 @@ from typing import Any, Final
 
 import torch
 
+from ...intercept.patch import assigned, replace, replaced
 from ...shared.reasons import Cause, because
 from ...shared.recipes import Recipe
 from ..context import AdapterContext, MicroBatchQueue
-from ..patching import assigned, has, replace, replaced
+from ..signatures import has
 from .batches import LightningBatches
 from .control import LightningControl
 from .loggers import Loggers
@@ -158,7 +159,7 @@ class _Fitting:
     def _note_length(self) -> None:
         """Tell the run how long its first training is. Lightning knows that only once it has its loader."""
         controller = self._controller
-        if controller.syncs.has_synced or controller.division.shards_epochs:
+        if controller.syncs.has_synced or not controller.division.is_in_lockstep:
             return
         if 0 < (steps := self._trainer.estimated_stepping_batches) < math.inf:
             recipe = controller.training.recipe
@@ -172,7 +173,7 @@ class _Fitting:
         if (
             trainer.ckpt_path
             and trainer.current_epoch
-            and not controller.division.shards_epochs
+            and controller.division.is_in_lockstep
             and trainer.num_training_batches < math.inf
         ):
             steps = trainer.current_epoch * (trainer.num_training_batches // max(_list_accumulations(trainer)))
@@ -190,7 +191,7 @@ class _Fitting:
         self._controller.announce_step(
             trainer.global_step + 1, needs_full_sync=trainer.global_step + 1 == trainer.max_steps
         )
-        if not self._controller.division.plans_steps:
+        if not self._controller.division.is_in_lockstep:
             return original(owner, optimizer, index, inputs)
         left = trainer.accumulate_grad_batches - index % trainer.accumulate_grad_batches
         queue = self._queue or MicroBatchQueue(self._context, min(left, trainer.num_training_batches - index))
@@ -234,7 +235,7 @@ class _Fitting:
     def _compute(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Lightning unscales and clips after its closure, which runs inside the step of the optimizer."""
         result = original(*args, **kwargs)
-        if self._is_automatic and self._controller.division.plans_steps and self._queue is None:
+        if self._is_automatic and self._controller.division.is_in_lockstep and self._queue is None:
             self._context.rank.gradients.complete(0.0 if result.loss is None else result.loss.sum())
             if self._controller.orders.is_fast_forwarding:
                 for p in self._trainer.lightning_module.parameters():

@@ -9,9 +9,10 @@ from typing import Any
 
 from ...data.lazy_batches import LazyBatch
 from ...data.lazy_loading import Deferral
+from ...intercept.patch import replaced, skip
 from ...shared.reasons import Cause, because
 from ..context import AdapterContext
-from ..patching import has, replaced, skip
+from ..signatures import has
 
 
 class _NoBatch:
@@ -47,7 +48,7 @@ class LightningBatches:
 
     def _draw(self, original: Callable[[Any], Any], fetcher: Any) -> Any:
         controller = self._context.controller
-        is_shared = controller.division.plans_steps and controller.training.recipe.framework
+        is_shared = controller.division.is_in_lockstep and controller.training.recipe.framework
         if fetcher is not self._trainer.fit_loop._data_fetcher or not is_shared:
             return original(fetcher)
         if self._loader is not self._trainer.train_dataloader:

@@ -9,9 +9,9 @@ from typing import Any, Final
 
 import torch
 
+from ...intercept.patch import assigned, replaced
 from ...messages.leader import STOP
 from ..context import AdapterContext
-from ..patching import assigned, replaced
 
 _STOPPING_HOOKS: Final = ("on_train_start", "on_train_batch_end", "on_validation_end", "on_train_epoch_end")
 """All machines call these. Any other hook may run only for this machine's micro-batches."""

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
+from ...intercept.patch import assigned, replace
 from ...script.link.leader import Leader
-from ..patching import assigned, replace
 
 FILE_LOGGERS: Final = {"CSVLogger", "TensorBoardLogger"}
 """These write beside the checkpoints. Each machine needs those files, since its folder may become the result."""

@@ -11,10 +11,11 @@ from functools import partial
 from typing import Any, Final
 
 from ...data.lazy_batches import LazyBatch, load
+from ...intercept.patch import replace, replaced
 from ...shared.errors import UsageError
+from ...shared.features import Feature
 from ...shared.recipes import Recipe
 from ..context import AdapterContext, counts_batches_itself
-from ..patching import replace, replaced
 from .batches import SharedMicroBatches
 from .callbacks import TrainerCallbacks
 from .control import SharedControl
@@ -161,7 +162,7 @@ class _Training:
 
     def _is_undivided(self, recipe: Recipe) -> bool:
         division = self._controller.division
-        return recipe.micro_batches == 1 and not (division.cuts_batches or division.shards_epochs)
+        return recipe.micro_batches == 1 and Feature.MICRO_BATCHES in division.features
 
     def _choose_work(self, recipe: Recipe, loader: Any) -> SharedMicroBatches | SharedPrompts | None:
         context = self._context
@@ -175,21 +176,21 @@ class _Training:
     def _check_resume(self) -> None:
         """``Trainer`` computes its epoch from the steps of the checkpoint and the length of its loader."""
         controller = self._controller
-        is_divided = controller.training.wanted_division.shards_epochs and self._context.data.has_divided_loader
+        is_divided = not controller.training.wanted_division.is_in_lockstep and self._context.data.has_divided_loader
         is_shortened = is_divided and controller.training.recipe.steps > self._trainer.args.num_train_epochs
         if is_shortened and controller.training.recipe.resumes_whole_epochs:
             raise UsageError(
                 f"{self._checkpoint} is from one machine, or from machines that have shared their steps. With divided "
                 "epochs, Trainer would skip epochs after it; add --divide steps"
             )
-        if not controller.division.shards_epochs and controller.training.recipe.checkpoint == "divided":
+        if controller.division.is_in_lockstep and controller.training.recipe.checkpoint == "divided":
             self._context.say_once(
                 f"the epochs of {self._checkpoint} had fewer steps, so Trainer repeats some of their data. If joined "
                 "machines have divided those epochs, stop, and add --divide epochs"
             )
 
     def _load_batches(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if self._work is not None and self._controller.division.plans_steps:
+        if self._work is not None and self._controller.division.is_in_lockstep:
             return self._work.draw(original, *args, **kwargs)
         loaded = original(*args, **kwargs)
         if len(loaded[0]):
@@ -210,7 +211,7 @@ class _Training:
         controller = self._controller
         if (
             self._step.has_seen_batch
-            or not controller.division.plans_steps
+            or not controller.division.is_in_lockstep
             or controller.training.recipe.micro_batches == 1
         ):
             return

@@ -15,14 +15,14 @@ from typing import Any, Final
 
 from torch import Tensor
 
+from ...calls.effects import list_values
 from ...data.lazy_batches import load, load_all
+from ...intercept.patch import assigned
 from ...shared.errors import UsageError
 from ...shared.reasons import Cause, because
 from ...shared.torch_internals import without_modes
 from ...step.values import StepPlan, TokenCount
 from ..context import AdapterContext
-from ..patching import assigned
-from .batch_values import list_values
 from .denominator import Denominator
 from .step import TrainerStep
 from .tokens import LoadedTokens
@@ -67,7 +67,9 @@ class SharedMicroBatches:
     # get_batch_samples
 
     def _choose_loaded(self, count: int) -> range | None:
-        is_in_part = self._controller.division.skips_batches and count == self._controller.training.recipe.micro_batches
+        is_in_part = (
+            self._context.data.loading.leaves_out_batches and count == self._controller.training.recipe.micro_batches
+        )
         return None if is_in_part else range(count)
 
     def draw(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -91,7 +93,7 @@ class SharedMicroBatches:
         self._tokens = LoadedTokens(self._trainer, [], None)
         if self._step.is_skipped:
             return batches, None
-        if self._is_full(batches) and self._controller.division.skips_batches:
+        if self._is_full(batches) and self._context.data.loading.leaves_out_batches:
             self._begin_step(len(batches))
             is_lazy = self._deferral.is_lazy
             with self._context.timing(self._deferral):

@@ -11,9 +11,9 @@ from numbers import Real
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+from ...intercept.patch import assigned, replace, replaced
 from ...script.history.attributes import is_of_framework
 from ..context import AdapterContext
-from ..patching import assigned, replace, replaced
 
 _REPORTS: Final = ("on_log", "on_evaluate", "on_predict")
 """The events in which a script's own callbacks judge the model, if ``state.is_world_process_zero``."""

@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
+from ...intercept.patch import replaced
 from ...messages.leader import STOP
 from ...shared.errors import RetryElsewhere
 from ..context import AdapterContext
-from ..patching import replaced
 from .callbacks import locate
 
 _END_EPOCH: Final = "end epoch"

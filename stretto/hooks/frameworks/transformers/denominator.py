@@ -19,10 +19,10 @@ import torch
 from torch import Tensor
 
 from ...data.lazy_batches import load_all
+from ...intercept.patch import replaced
 from ...shared.torch_internals import without_modes
 from ...step.values import TokenCount
 from ..context import AdapterContext
-from ..patching import replaced
 from .predictions import is_from_library
 from .recipe import has_mean_loss
 from .tokens import LoadedTokens

@@ -17,15 +17,15 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from ...calls.effects import find_changes, list_values
 from ...data.digests import digest, length_of, split_digest
 from ...data.lazy_batches import LazyBatch
 from ...data.lazy_loading import Deferral
 from ...encoding import Message, decode, encode
-from ...script.model.modules import fingerprint
+from ...intercept.patch import assigned, replaced
 from ...shared.devices import wait_for
+from ...shared.parts import fingerprint
 from ..context import AdapterContext
-from ..patching import assigned, replaced
-from .batch_values import list_values
 from .callbacks import locate
 from .predictions import Prediction, Predictor, find_obstacle
 
@@ -139,7 +139,7 @@ class _Evaluation:
             wait_for(self._trainer.args.device)
         self._known |= own
         sizes = [one.nbytes for one in own.values()]
-        changed = self._predictor.find_changes(before)
+        changed = find_changes(before, self._predictor.read_state())
         obstacle = f"{changed[0]} changes with each of them" if changed else ""
         if None in sizes:
             obstacle = "the model returns other objects than tensors"

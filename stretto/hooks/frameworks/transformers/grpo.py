@@ -21,11 +21,12 @@ from torch import Tensor
 from torch.torch_version import TorchVersion
 
 from ...data.lazy_batches import load
+from ...intercept.patch import assigned, replaced
 from ...shared.errors import UsageError
 from ...shared.recipes import Recipe
 from ...step.values import TokenCount
 from ..context import AdapterContext, counts_batches_itself
-from ..patching import assigned, has, replaced
+from ..signatures import has
 from .step import TrainerStep
 
 _MODULE: Final = "trl.trainer.grpo_trainer"
@@ -75,13 +76,13 @@ def share_prompts(
         recipe = replace(recipe, micro_batches=1, can_slice=False)
     context.data.on_recipe(recipe, loader)
     division = controller.division if controller.syncs.has_synced else controller.training.wanted_division
-    if recipe.generates and division.plans_steps:
+    if recipe.generates and division.is_in_lockstep:
         if recipe.micro_batches < controller.training.machines:
             context.say_once(f"a step has fewer prompts than there are machines, so some are spares; {remedy}")
         return SharedPrompts(context, trainer, step, loader)
     problem = f"the machines cannot share the prompts of each step of {type(trainer).__name__}; {remedy}"
     repeats = getattr(args, "steps_per_generation", 1) * getattr(args, "num_iterations", 1)
-    if repeats > 1 or controller.division.plans_steps:
+    if repeats > 1 or controller.division.is_in_lockstep:
         raise UsageError(f"{problem}. Or give each machine its own files, and add --data own")
     context.say_once(problem)
     return None

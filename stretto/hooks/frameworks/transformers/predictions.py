@@ -8,7 +8,6 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice
 from numbers import Number
 from typing import Any, Final
 from zlib import crc32
@@ -16,10 +15,11 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
-from ...data.optional_numpy import np
+from ...calls.effects import summarize
 from ...encoding import Message
+from ...intercept.patch import assigned
+from ...shared.optional_numpy import np
 from ...shared.torch_internals import count_writes
-from ..patching import assigned
 
 _LIBRARIES: Final = (
     "torch",
@@ -34,10 +34,6 @@ _LIBRARIES: Final = (
 )
 _WITHOUT_EFFECT: Final = ("_logs", "_last_loaded_step", "_modules", "_parameters")
 """Attributes that only feed TRL's table of completions, or that sharding swaps."""
-# How far an attribute is compared. The values at one depth share the width and the elements.
-_DEPTH: Final = 3
-_WIDTH: Final = 1 << 13
-_ARRAY_NUMEL: Final = 1 << 20
 
 
 @dataclass(frozen=True)
@@ -117,12 +113,8 @@ class Predictor:
             f"{label}.{name}": summary
             for label, attributes in owners.items()
             for name, value in attributes.items()
-            if (summary := _summarize(value))
+            if (summary := summarize(value, _describe, _read_own))
         }
-
-    def find_changes(self, before: dict[str, object]) -> list[str]:
-        """Return the attributes that differ from this state, or are new."""
-        return [name for name, summary in self.read_state().items() if before.get(name) != summary]
 
 
 def find_obstacle(trainer: Any, *, is_prediction: bool) -> str:
@@ -155,17 +147,6 @@ def _read_module(module: torch.nn.Module) -> dict[str, object]:
     return {name: x for name, x in public.items() if not isinstance(x, Tensor) or count_writes(x)}
 
 
-def _summarize(value: object) -> list[object]:
-    """It goes level by level, so that a long list does not hide a counter beside it."""
-    summary: list[object] = []
-    level = [value]
-    for _ in range(_DEPTH + 1):
-        summary += [mark for one in level for mark in _describe(one, _ARRAY_NUMEL // len(level))]
-        groups = [parts for parts in map(_list_parts, level) if parts]
-        level = [part for parts in groups for part in islice(parts, max(1, _WIDTH // len(groups)))]
-    return summary
-
-
 def _describe(value: object, numel: int) -> Iterator[object]:
     if type(value) is not bool and isinstance(value, Number):
         yield repr(value)
@@ -177,11 +158,7 @@ def _describe(value: object, numel: int) -> Iterator[object]:
         yield crc32(value.flat[:numel].tobytes())
 
 
-def _list_parts(value: object) -> Collection[object]:
-    if isinstance(value, dict):
-        return value.values()
-    if isinstance(value, (list, tuple, deque)):
-        return value
+def _read_own(value: object) -> Collection[object]:
     return () if is_from_library(type(value)) else _read_attributes(value).values()
 
 

@@ -8,10 +8,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ...intercept.patch import replaced, skip
 from ...shared.errors import UsageError
 from ...step.values import StepPlan
 from ..context import AdapterContext
-from ..patching import replaced, skip
 from .state import TrainerState
 
 

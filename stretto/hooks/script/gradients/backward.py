@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 from torch import Tensor
 
+from ...intercept.patch import Function
 from ...shared.parts import local_part
 
 
 class BackwardPasses:
-    """``depth``: the calls of ``backward()`` in progress. Checkpointing of activations nests them."""
+    """The count of a rank's backward passes, with the latest loss and its ``GradScaler``."""
 
     def __init__(self) -> None:
-        self.depth = 0
         self.scaler: Any = None
         self._loss: Tensor | None = None
         self._unscaled: object = None
@@ -24,23 +22,14 @@ class BackwardPasses:
         self._steps = Counter[int]()
         """How many steps have followed each number of backward passes."""
 
-    def on_scale(self, scaler: object, loss: object) -> None:
-        """A ``GradScaler`` multiplies this loss."""
+    def scale(self, proceed: Function, scaler: object, /, outputs: Any) -> Any:
         self.scaler = scaler
-        self._unscaled = loss
+        self._unscaled = outputs
+        return proceed(scaler, outputs)
 
     def unscale(self, output: object) -> object:
         """Return what a backward pass begins with, as it was before a ``GradScaler`` multiplied it."""
         return output if self._unscaled is None else self._unscaled
-
-    @contextmanager
-    def unobserved(self) -> Iterator[None]:
-        """Surround a backward pass that bypasses the hooks, so that they ignore its nested ones."""
-        self.depth += 1
-        try:
-            yield
-        finally:
-            self.depth -= 1
 
     def count_pass(self) -> None:
         self._since_step += 1

@@ -12,7 +12,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from ...data import RankData
+from ...data.rank_data import RankData
+from ...intercept.patch import Function
 from ...messages.gradients import Overlap, Proceed, ReadGradients, ScalerState, WriteGradients
 from ...messages.rounds import Order
 from ...shared.reasons import Cause, because
@@ -209,7 +210,7 @@ class GradientExchange:
         return answer
 
     def _describe_slice(self) -> dict[str, Any]:
-        if not self._controller.division.cuts_batches:
+        if not self._data.slices.are_cut:
             return {}
         work = self._controller.work
         groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
@@ -257,11 +258,13 @@ class GradientExchange:
                 because(Cause.UNREDUCED_STEP, self._controller.counter.current_step)
             )
 
-    def check_clipping(self, parameters: list[Tensor]) -> None:
+    def clip(self, proceed: Function, /, parameters: Any, *args: Any, **kwargs: Any) -> Any:
         """Check that the norm by which the script clips covers only gradients that the all-reduce reaches."""
+        parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
         used = {id(p) for p in parameters if p.grad is not None}
         if self._controller.all_reduce.is_needed and not used <= set(map(id, parameters_of(self._optimizers))):
             self._controller.training.note_deviation(because(Cause.CLIPS_UNTRAINED))
+        return proceed(parameters, *args, **kwargs)
 
     def withhold(self, optimizer: Optimizer) -> None:
         """Hide an optimizer's gradients until :meth:`give_back`.

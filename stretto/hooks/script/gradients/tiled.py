@@ -264,3 +264,9 @@ def _decode(
 def _to_cpu(numbers: Sequence[Tensor]) -> Tensor:
     """That waits for the device only once."""
     return torch.stack([x.to(numbers[0].device) for x in numbers]).cpu() if numbers else torch.zeros(1, device=_CPU)
+
+
+def are_zero(gradients: list[Tensor]) -> bool:
+    if any(x.is_sparse or x.is_complex() or x.dtype == torch.float64 for x in gradients):
+        return False
+    return not torch.stack([x.to(gradients[0].device) for x in norm_all(gradients, torch.float32)]).any()

@@ -12,9 +12,9 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from ...data.optional_numpy import HAS_NUMPY, np
+from ...shared.optional_numpy import HAS_NUMPY, np
+from ...shared.parts import fingerprint
 from ...shared.saved_files import locate
-from ..model.modules import fingerprint
 
 _MAX_ITEMS: Final = 4096
 """Each sync point describes all attributes, so each must be small."""

@@ -5,38 +5,30 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import sys
 import tempfile
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import partial, wraps
 from pathlib import Path
-from types import ModuleType
 from typing import Any, Final
 
+from ...intercept import points
+from ...intercept.patch import Function
 from ...messages.leader import CallbackFile
 from ...shared.checkpoints import is_checkpoint_name
-from ...shared.import_watch import when_imported
-from ...shared.launcher_pipe import warn_for_all
+from ...shared.features import Feature
 from ...shared.saved_files import locate, sample_digest
 
-_COMPILED_WRITERS: Final = (
-    ("torch.serialization", "_open_zipfile_writer", 0),
-    ("safetensors.torch", "serialize_file", 1),
-)
-"""These raise no audit event. Each comes with its module, and the place of the path among its arguments."""
 _CACHES_AND_TRACKERS: Final = {"__pycache__", "wandb", "mlruns"}
 
 
 class CallbackFiles:
-    """A file that is appended to is a log, and does not count. A copy would replace it while it is open."""
+    """The files of the script's callbacks. Appended logs do not count, since a copy would replace an open file."""
 
     def __init__(self, machine: int, wait_for_files: Callable[[], None] = lambda: None) -> None:
         self._wait_for_files = wait_for_files
         self._machine = machine
         self._thread: int | None = None  # The one that runs a callback.
-        self._has_hooks = False
         self._written: set[str] = set()
         self._saved: dict[str, tuple[tuple[int, int], str]] = {}
         """By path, the size and time, and the digest."""
@@ -49,7 +41,8 @@ class CallbackFiles:
     @contextmanager
     def recording(self, *, counts: bool = True) -> Iterator[None]:
         """Inside, a callback runs. What it saves before the script has caught up does not count."""
-        self._install_hooks()
+        points.AUDIT.set(Feature.CALLBACK_FILES, self._on_event)
+        points.COMPILED_WRITE.set(Feature.CALLBACK_FILES, self._write)
         outer = self._thread
         self._thread = threading.get_ident()
         try:
@@ -61,26 +54,10 @@ class CallbackFiles:
             while outer is None and self._written:
                 self._keep(self._written.pop())
 
-    def _install_hooks(self) -> None:
-        if not self._has_hooks:
-            self._has_hooks = True
-            sys.addaudithook(self._on_event)
-            for module, name, place in _COMPILED_WRITERS:
-                when_imported(module, partial(self._wrap, name, place))
-
-    def _wrap(self, name: str, place: int, module: ModuleType) -> None:
-        if not hasattr(module, name):
-            warn_for_all(f"this {module.__name__} has no {name}, so what callbacks save with it is not copied")
-            return
-        original: Callable[..., Any] = getattr(module, name)
-
-        @wraps(original)
-        def write(*args: Any, **kwargs: Any) -> Any:
-            for path in args[place : place + 1]:
-                self._note(path)
-            return original(*args, **kwargs)
-
-        setattr(module, name, write)
+    def _write(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
+        for path in args[:2]:
+            self._note(path)
+        return proceed(*args, **kwargs)
 
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "open" and arguments[2] & (os.O_TRUNC | os.O_EXCL):

@@ -9,7 +9,7 @@ from ...messages.leader import RecordPiece
 
 
 class Past:
-    """This one records nothing. See :class:`stretto.hooks.past.loop.LoopPast`."""
+    """The past of a script that records nothing. See :class:`stretto.hooks.past.loop.LoopPast`."""
 
     @property
     def is_whole(self) -> bool:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import fcntl
 import mmap
 import os
+import signal
 import socket
 import time
 from collections.abc import Callable
@@ -37,7 +39,6 @@ from ...shared import evaluations
 from ...shared.errors import RetryElsewhere, UsageError
 from ...shared.logging import logger
 from ...shared.torch_internals import count_ranks, has_process_group
-from .lifeline import end_with_pipe
 
 _Obey: TypeAlias = Callable[[Order, Tensor], Message | None]
 _GONE: Final = "stretto: this training ends, because its `stretto join` has ended"
@@ -183,3 +184,11 @@ class MachineConnection:
     def close(self) -> None:
         self._connection.close()
         os.close(self._memory_file)
+
+
+def end_with_pipe(descriptor: int) -> None:
+    """Let the kernel kill this process when the other end of this pipe is closed. Nobody may write to the pipe."""
+    os.set_inheritable(descriptor, False)
+    fcntl.fcntl(descriptor, fcntl.F_SETOWN, os.getpid())
+    fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGKILL)
+    fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_ASYNC)

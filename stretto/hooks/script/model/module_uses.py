@@ -7,16 +7,13 @@ them, and between two rollouts their memory may be unmapped. So Stretto must not
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
-from contextlib import suppress
 from typing import Final
 from weakref import WeakValueDictionary
 
-import torch
 from torch import nn
-from torch.nn.modules.module import register_module_forward_pre_hook
-from torch.utils.hooks import RemovableHandle
 
 from ...data.checks.inputs import has_compiled
+from ...data.forward_watch import ForwardWatch
 from ...shared.torch_internals import before_each_compilation, is_compiled_wrapper, own_children, own_parameters
 
 _ENGINES: Final = ("vllm", "sglang")
@@ -37,11 +34,11 @@ def is_trainable(modules: Iterable[nn.Module]) -> bool:
 
 
 class ModuleUses:
-    """Notes the modules that a script copies, and those that it calls before the first step of a new optimizer."""
+    """The modules that a script copies, and those that it calls before the first step of a new optimizer."""
 
     def __init__(self) -> None:
         self._used = WeakValueDictionary[int, nn.Module]()
-        self._hook: RemovableHandle | None = None
+        self._calls = ForwardWatch(self.add)
         self._misses_calls = False
         self._has_compiled_model = False
         self._follows_compiler = False
@@ -64,8 +61,8 @@ class ModuleUses:
         if not self._follows_compiler:
             self._follows_compiler = True
             before_each_compilation(self.give_up)
-        if self._hook is None and not self._misses_calls:
-            self._hook = register_module_forward_pre_hook(self._on_call)
+        if not self._misses_calls:
+            self._calls.start()
         if self._has_compiled_model or has_compiled():
             self.give_up()
 
@@ -76,16 +73,8 @@ class ModuleUses:
 
     def give_up(self) -> None:
         """Count all modules as called, if the calls are being watched."""
-        self._misses_calls |= self._hook is not None
+        self._misses_calls |= self._calls.hook is not None
         self.stop_watching()
 
     def stop_watching(self) -> None:
-        hook = self._hook
-        self._hook = None
-        if hook is not None:
-            with suppress(KeyError):  # (another thread was quicker)
-                hook.remove()
-
-    def _on_call(self, module: nn.Module, _: object) -> None:
-        if not torch.compiler.is_compiling():
-            self.add(module)
+        self._calls.stop()

@@ -9,8 +9,7 @@ from weakref import WeakValueDictionary, finalize, ref
 
 from torch import Tensor, nn
 
-from ...shared.checksum import checksum
-from ...shared.parts import local_part, plain_parts
+from ...shared.parts import fingerprint
 from ...shared.torch_internals import (
     NormBase,
     has_storage,
@@ -19,10 +18,8 @@ from ...shared.torch_internals import (
     own_parameters,
     unsaved_buffer_names,
 )
-from ...shared.unrecorded import unrecorded
 from .module_uses import ModuleUses, is_engine, is_trainable, outline
 
-_SAMPLE_NUMEL: Final = 1 << 16
 _WRAPPERS: Final = ("_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module")
 
 
@@ -155,16 +152,6 @@ def _follow_parameters(module: nn.Module) -> Callable[[], Mapping[str, Tensor | 
     if any(p.requires_grad for p in present) or not any(x is module for p in present for x in vars(p).values()):
         return lambda: parameters
     return lambda: {} if (found := living()) is None else own_parameters(found)
-
-
-@unrecorded
-def fingerprint(x: Tensor, numel: int = _SAMPLE_NUMEL) -> list[int]:
-    """Return checksums of evenly spaced elements, so that a large frozen model costs little; none if unreadable."""
-    try:
-        parts = [part.reshape(-1) for _, part in plain_parts("", local_part(x))]
-        return [checksum(part[:: len(part) // numel | 1]) for part in parts]
-    except Exception:  # (a subclass of Tensor may raise anything)
-        return []
 
 
 def name_parameters(modules: Sequence[nn.Module]) -> list[tuple[str, Tensor]]:

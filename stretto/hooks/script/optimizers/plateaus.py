@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from typing import Any, Final
 
+from ...intercept.patch import Function
 from ...shared.reasons import Cause, because
+from ...shared.torch_internals import count_ranks
 from ...step.controller import StepController
 from ..link.leader import Leader
 
@@ -15,21 +16,20 @@ _ROUNDING: Final = 1e-4
 
 
 class PlateauMetrics:
-    """Each machine has the loss of only its part of the shared steps. Their mean is close to that of the script."""
+    """The mean of the machines' metrics. Each has the loss of only its part of the shared steps."""
 
-    def __init__(self, controller: StepController, leader: Leader, count_ranks: Callable[[], int]) -> None:
+    def __init__(self, controller: StepController, leader: Leader) -> None:
         self._controller = controller
         self._leader = leader
-        self._count_ranks = count_ranks
 
-    def step(self, original: Callable[..., Any], scheduler: Any, /, metrics: Any, *args: Any, **kwargs: Any) -> Any:
-        return original(scheduler, self._share(float(metrics)) if self._is_shared else metrics, *args, **kwargs)
+    def step(self, proceed: Function, scheduler: Any, /, metrics: Any, *args: Any, **kwargs: Any) -> Any:
+        return proceed(scheduler, self._share(float(metrics)) if self._is_shared else metrics, *args, **kwargs)
 
     @property
     def _is_shared(self) -> bool:
         controller = self._controller
         is_active = controller.syncs.has_synced and controller.all_reduce.is_needed and controller.orders.may_save
-        return is_active and not controller.training.is_run_by_trainer and self._count_ranks() == 1
+        return is_active and not controller.training.is_run_by_trainer and count_ranks() == 1
 
     def _share(self, own: float) -> float:
         texts = self._leader.gather(f"plateau after step {self._controller.counter.global_step}", repr(own))

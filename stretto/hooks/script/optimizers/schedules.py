@@ -11,7 +11,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
-from functools import partial, wraps
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -20,9 +20,12 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import CosineAnnealingWarmRestarts, CyclicLR, LRScheduler, ReduceLROnPlateau
 
-from ...data import RankData
+from ...data.rank_data import RankData
+from ...intercept import points
+from ...intercept.patch import Function
 from ...settings import Options
 from ...shared.errors import UsageError
+from ...shared.features import Feature
 from ...shared.torch_internals import INNER_SCHEDULERS
 from .schedule_ends import Lead
 from .states import count_steps
@@ -35,7 +38,7 @@ _WATCHED_STEPS: Final = 8
 
 @dataclass
 class _Clock:
-    """Compares the count of a scheduler with the steps of the script.
+    """The count of a scheduler, beside the steps of the script.
 
     Attributes:
         left_out: the steps that were left out before the scheduler was made.
@@ -81,7 +84,7 @@ class _Clock:
 
 
 class Schedules:
-    """Follows the script's schedulers. Of several with one optimizer, the last one is taken to contain the others."""
+    """The script's schedulers. Of several with one optimizer, the last one is taken to contain the others."""
 
     def __init__(self, options: Options, data: RankData, say: Callable[[str], None]) -> None:
         self._is_divided = options.divides_schedule
@@ -92,7 +95,6 @@ class Schedules:
         self._steps = self._steps_in_epoch = 0
         self._epoch: int | None = None
         self._has_told_end = False
-        self._guarded: set[type] = set()
         self.on_scheduler: Callable[[LRScheduler], None] = lambda _: None
 
     def add(self, scheduler: LRScheduler) -> None:
@@ -101,21 +103,14 @@ class Schedules:
             self._clocks.pop(inner, None)
         if isinstance(scheduler, Hashable) and not isinstance(scheduler, ReduceLROnPlateau):  # (it has no length)
             self._clocks[scheduler] = _Clock(self._data.left_out_steps, self._data.has_divided_loader)
-            if self._is_divided and type(scheduler) not in self._guarded:
-                self._guard(type(scheduler))
+            if self._is_divided:  # Patch the class, since state_dict() saves the attributes of the instance.
+                points.OWN_SCHEDULER_STEP.set(Feature.SCHEDULES, self._step)
+                points.OWN_SCHEDULER_STEP.add_target(type(scheduler), "step")
 
-    def _guard(self, kind: Any) -> None:
-        """Patch the class, since ``state_dict()`` saves the attributes of the instance."""
-        original = kind.step
-        self._guarded.add(kind)
-
-        @wraps(original)
-        def step(scheduler: Any, *args: Any, **kwargs: Any) -> Any:
-            own = partial(original, scheduler, *args, **kwargs)
-            clock = self._clocks.get(scheduler) if isinstance(scheduler, Hashable) else None
-            return own() if clock is None or clock.epoch is None else clock.lead.tick(scheduler, own)
-
-        kind.step = step
+    def _step(self, proceed: Function, scheduler: Any, /, *args: Any, **kwargs: Any) -> Any:
+        own = partial(proceed, scheduler, *args, **kwargs)
+        clock = self._clocks.get(scheduler) if isinstance(scheduler, Hashable) else None
+        return own() if clock is None or clock.epoch is None else clock.lead.tick(scheduler, own)
 
     def on_step(self) -> None:
         """Note a step.
@@ -123,7 +118,7 @@ class Schedules:
         Raises:
             UsageError: ``--divide-schedule`` has no effect, or cannot divide one of the schedulers.
         """
-        if not self._data.controller.division.shards_epochs:  # (the script makes all its steps)
+        if self._data.controller.division.is_in_lockstep:  # (the script makes all its steps)
             return
         self._steps = self._steps + 1
         epoch = self._data.place.epoch

@@ -12,10 +12,11 @@ from .interface import RankDivision
 from .micro_batches import MicroBatchDivision
 from .slices import SliceDivision
 
-__all__ = ["DIVISIONS", "RankDivision", "choose_division", "choose_later_division"]
+__all__ = ["DIVISIONS", "FEATURES", "RankDivision", "choose_division", "choose_later_division"]
 
 _ALL: Final[tuple[RankDivision, ...]] = (EpochDivision(), MicroBatchDivision(), SliceDivision())
 DIVISIONS: Final = {division.name: division for division in _ALL}
+FEATURES: Final = frozenset(feature for division in _ALL for feature in division.features)
 
 
 def choose_division(settings: Settings, recipe: Recipe, *, is_complete: bool) -> RankDivision:

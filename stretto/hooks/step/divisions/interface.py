@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Protocol
 
-from ...messages.rounds import Resume
 from ...shared.assignments import Assignment, StepAssignment
+from ...shared.features import Feature
 from ..values import OwnPart, Weighting
 
 
@@ -14,19 +15,13 @@ class RankDivision(Protocol):
 
     Attributes:
         name: for messages and the saved run. Nothing outside the divisions decides by it.
-        shards_epochs: whether the training loader yields only this machine's shard, and so has a smaller ``len()``.
-        cuts_batches: whether that loader passes each batch through :meth:`cut`.
-        skips_batches: whether it may leave the micro-batches of other machines unloaded.
-        plans_steps: whether a framework's adapter begins each step, and computes only the micro-batches of its plan.
+        features: those whose handlers it needs. The handlers that only other divisions need are left out.
         is_in_lockstep: whether a step's number means the same on all machines. Then they can all-reduce its gradients,
-            and meet before a save.
+            and meet before a save. Otherwise the training loader yields only this machine's shard.
     """
 
     name: str
-    shards_epochs: bool
-    cuts_batches: bool
-    skips_batches: bool
-    plans_steps: bool
+    features: frozenset[Feature]
     is_in_lockstep: bool
 
     def fraction_of(self, assignment: Assignment, machine: int) -> float:
@@ -35,8 +30,9 @@ class RankDivision(Protocol):
     def assign(self, assignment: Assignment, machine: int, step: int, count: int, usual: int) -> StepAssignment:
         """Return a machine's work in a step of ``count`` micro-batches. A whole step has the ``usual`` number."""
 
-    def cut(self, own: StepAssignment, samples: int, batch_size: int, number: int) -> range:
-        """Return this machine's samples of the batch with this ``number`` in its epoch."""
+    @property
+    def cut(self) -> Callable[[StepAssignment, int, int, int], range] | None:
+        """Its sampler within a batch, such as :meth:`.SliceDivision.cut`; None if batches stay whole."""
 
     def loss_scale(self, own: OwnPart, sliced: float | None) -> float:
         """Return the factor on a loss whose gradients will be all-reduced.
@@ -47,6 +43,3 @@ class RankDivision(Protocol):
 
     def weigh(self, own: OwnPart) -> Weighting:
         """Return how the accumulated gradients count in the all-reduce."""
-
-    def fast_forward_until(self, orders: Resume) -> int:
-        """Return the last step that a script with these orders goes through without training."""

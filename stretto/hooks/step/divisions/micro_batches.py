@@ -6,8 +6,8 @@ machines compute the same micro-batch, as in a step that no adapter has planned,
 
 from __future__ import annotations
 
-from ...messages.rounds import Resume
 from ...shared.assignments import Assignment, StepAssignment, assign_step
+from ...shared.features import Feature
 from ...shared.recipes import BATCHES
 from ..values import OwnPart, Weighting
 
@@ -16,10 +16,8 @@ class MicroBatchDivision:
     """The division that deals out the micro-batches of each step."""
 
     name = BATCHES
-    shards_epochs = False
-    cuts_batches = False
-    skips_batches = True
-    plans_steps = True
+    features = frozenset({Feature.MICRO_BATCHES})
+    cut = None
     is_in_lockstep = True
 
     def fraction_of(self, assignment: Assignment, machine: int) -> float:
@@ -27,9 +25,6 @@ class MicroBatchDivision:
 
     def assign(self, assignment: Assignment, machine: int, step: int, count: int, usual: int) -> StepAssignment:
         return assign_step(assignment, machine, step, count, usual)
-
-    def cut(self, own: StepAssignment, samples: int, batch_size: int, number: int) -> range:
-        return range(samples)
 
     def loss_scale(self, own: OwnPart, sliced: float | None) -> float:
         if own.plan is None:
@@ -44,7 +39,3 @@ class MicroBatchDivision:
             return Weighting(weight=1.0, fraction=fraction)
         # The framework has divided by an estimate of the step's tokens. The all-reduce divides by the true number.
         return Weighting(weight=own.tokens.divisor, fraction=fraction, tokens=own.tokens.own * own.plan.slice_fraction)
-
-    def fast_forward_until(self, orders: Resume) -> int:
-        """Return the run's step. Up to there, the script gets no micro-batch."""
-        return orders.fast_forward_until

@@ -30,8 +30,8 @@ A plain loop needs both factors, because each of its backward passes is all-redu
 
 from __future__ import annotations
 
-from ...messages.rounds import Resume
 from ...shared.assignments import Assignment, StepAssignment, assign_step
+from ...shared.features import Feature
 from ...shared.recipes import SLICES
 from ..values import OwnPart, Weighting
 
@@ -40,10 +40,7 @@ class SliceDivision:
     """The division that cuts each batch among the machines."""
 
     name = SLICES
-    shards_epochs = False
-    cuts_batches = True
-    skips_batches = False
-    plans_steps = True
+    features = frozenset({Feature.LOSS_WEIGHTS, Feature.TAKEOVER})
     is_in_lockstep = True
 
     def fraction_of(self, assignment: Assignment, machine: int) -> float:
@@ -54,6 +51,7 @@ class SliceDivision:
         return assign_step(assignment, machine, step, count, usual)
 
     def cut(self, own: StepAssignment, samples: int, batch_size: int, number: int) -> range:
+        """Return this machine's samples of the batch with this ``number`` in its epoch."""
         return own.slice(samples, batch_size, number) if own.micro_batches else range(0)
 
     def loss_scale(self, own: OwnPart, sliced: float | None) -> float:
@@ -79,7 +77,3 @@ class SliceDivision:
             return Weighting(weight=1.0, fraction=fraction)
         # The framework has divided the loss by its 30 tokens. Undoing that and the loss scale leaves a sum over them.
         return Weighting(weight=own.tokens.divisor / own.plan.slice_fraction, fraction=fraction, tokens=own.tokens.own)
-
-    def fast_forward_until(self, orders: Resume) -> int:
-        """Return the run's step. Up to there, :meth:`cut` leaves the script no sample that counts."""
-        return orders.fast_forward_until

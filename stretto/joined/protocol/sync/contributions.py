@@ -36,7 +36,7 @@ _REFUTED: Final = 6
 _FAULTY: Final = 8
 
 
-class Verdict(NamedTuple):
+class Judgment(NamedTuple):
     """The contributions that count, the faulty machines, those that may have done harm, and what the run remembers."""
 
     counted: Offers
@@ -67,7 +67,7 @@ def find_work(offers: Offers, state: AllReduceState) -> dict[int, Proceed]:
     return {}
 
 
-def judge(offers: Offers, state: AllReduceState) -> Verdict:
+def judge(offers: Offers, state: AllReduceState) -> Judgment:
     """Call it when :func:`find_work` finds nothing."""
     step = next(iter(offers.values())).global_step
     replaced = _find_replaced(offers)
@@ -83,7 +83,7 @@ def judge(offers: Offers, state: AllReduceState) -> Verdict:
     # Large gradients that nobody has checked are in the model. So are the steps that a false overflow has skipped.
     harmful = [m for m in suspects if (_has_overflowed(offers[m]) if replaced else math.isfinite(offers[m].norm))]
     trusted = [x.norm for machine, x in offers.items() if machine not in suspects and math.isfinite(x.norm)]
-    return Verdict(
+    return Judgment(
         counted={machine: offer for machine, offer in offers.items() if machine not in replaced},
         faulty=[machine for machine in suspects if record[machine].score >= limit],
         doubtful=[machine for machine in harmful if record[machine].score >= _DOUBTFUL],

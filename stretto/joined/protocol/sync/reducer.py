@@ -118,7 +118,7 @@ class GradientReducer:
         _answer(script, Proceed(loss=loss, scaler=scaler, seed=seed, needs_sync=needs_round))
         return after
 
-    def _leave_out(self, verdict: contributions.Verdict) -> None:
+    def _leave_out(self, verdict: contributions.Judgment) -> None:
         for machine in verdict.faulty:
             if machine in verdict.counted:
                 raise unchecked_suspect(machine, "far larger than the others, or not finite, in most recent steps")
@@ -208,7 +208,7 @@ def _identify(state: RunState, offers: Offers) -> object:
     return state.round, _find_precision(state, offers), summands
 
 
-def _count(state: RunState, verdict: contributions.Verdict) -> RunState:
+def _count(state: RunState, verdict: contributions.Judgment) -> RunState:
     offers = verdict.counted
     step = next(iter(offers.values())).global_step
     reasons = [offer.deviation for offer in offers.values() if offer.deviation]

@@ -1,13 +1,11 @@
-"""Replaces methods of a framework. Each replacement gets the original as its first argument."""
+"""Checks that a framework has the attributes and parameters that its adapter patches."""
 
 from __future__ import annotations
 
 import inspect
 import re
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from functools import wraps
+from collections.abc import Callable
 from operator import attrgetter
 from typing import Any
 
@@ -44,47 +42,3 @@ def _assigns(kind: Any, attribute: str) -> bool:
     except (OSError, TypeError):
         return True
     return any(re.search(rf"{re.escape(attribute)}(:.*)? = ", source) for source in sources)
-
-
-def replace(owner: object, name: str, replacement: Callable[..., Any]) -> None:
-    original = getattr(owner, name)
-
-    @wraps(original)
-    def patched(*args: Any, **kwargs: Any) -> Any:
-        return replacement(original, *args, **kwargs)
-
-    setattr(owner, name, patched)
-
-
-@contextmanager
-def replaced(owner: object, **replacements: Callable[..., Any]) -> Iterator[None]:
-    """On an instance, the replacements surround whatever subclasses and other libraries have made of the methods."""
-    before = {name: vars(owner)[name] for name in replacements if name in vars(owner)}
-    for name, replacement in replacements.items():
-        replace(owner, name, replacement)
-    try:
-        yield
-    finally:
-        for name in replacements:
-            if name in before:
-                setattr(owner, name, before[name])
-            else:
-                delattr(owner, name)
-
-
-@contextmanager
-def assigned(owner: object, name: str, value: object) -> Iterator[None]:
-    """Inside, the attribute has this value, if ``owner`` has it at all."""
-    if not hasattr(owner, name):
-        yield
-        return
-    before = getattr(owner, name)
-    setattr(owner, name, value)
-    try:
-        yield
-    finally:
-        setattr(owner, name, before)
-
-
-def skip(*_: object, **__: object) -> None:
-    """A replacement that does nothing."""

@@ -1,0 +1,143 @@
+"""What happens in each function of PyTorch and Python that ``stretto join`` patches, and in which order.
+
+Each machine runs the whole script, but computes only a part of each step: a *slice* of each batch, or some of the
+accumulated *micro-batches*. A restarted script first *replays* the steps that the run has made without it.
+
+The handlers of a ``Point`` surround each other, the first one outermost. Each is called as ``handler(proceed, ...)``,
+and ``proceed(...)`` calls the next one, and at last the function itself. Those of an ``Event`` are called in turn.
+A feature that is not in use has no handler. After the first steps, slices use TAKEOVER and LOSS_WEIGHTS, and
+micro-batches use only MICRO_BATCHES. ``Feature`` says where each one's code is. The methods of tensors have one user
+each, and are in ``tensors``.
+"""
+
+from ..shared.features import Feature
+from .dispatch import AuditEvents, Backward, Event, ModuleCall, Point
+
+# A step, from its batch to its end
+
+BATCH = Event(order=[Feature.LOSS_WEIGHTS, Feature.TAKEOVER, Feature.REPLAY])
+MODULE_CALL = ModuleCall(
+    "torch.nn:Module.__call__",  # Not for the layers inside a model.
+    order=[
+        Feature.REPLAY,  # In a replayed step, returns placeholders instead of proceeding.
+        Feature.TAKEOVER,  # In a few steps, records the call, to repeat it on the whole batch if a slice is lost.
+        Feature.MICRO_BATCHES,  # For another machine's micro-batch, returns placeholders that it can compute later.
+    ],
+)
+BACKWARD = Backward(
+    "torch.autograd:backward",  # What loss.backward() calls. A nested pass, as of checkpointing, has no handlers.
+    order=[
+        # Proceeds, and then records the loss. In a replayed step it does not proceed: the parameters get old
+        # gradients, which no optimizer applies, and the loss gets its recorded value.
+        Feature.REPLAY,
+        # Ends the recording of the forward pass, if there is one, and proceeds.
+        Feature.TAKEOVER,
+        # Proceeds only for this machine's micro-batches, and keeps RANK from all-reducing. It all-reduces the sum
+        # itself: after the step's last micro-batch, or earlier if the script reads a gradient or steps.
+        Feature.MICRO_BATCHES,
+        # Reads from the graph how many samples or tokens the loss is a mean over, which gives this slice its weight,
+        # and proceeds. In a few steps, it first tests that the loss treats each sample on its own.
+        Feature.LOSS_WEIGHTS,
+        # Scales the loss by this machine's part of the step, and proceeds to PyTorch, while a thread may send finished
+        # gradients. Then it waits for the all-reduce, which leaves the gradients of all machines in .grad. If a slice
+        # is missing, TAKEOVER computes the whole batch there. Under a framework, its adapter all-reduces instead,
+        # and machines that only average their weights make no all-reduce.
+        Feature.RANK,
+    ],
+)
+# REPLAY skips these in a replayed step. MICRO_BATCHES first all-reduces its sum. RANK notes the unscaled loss, checks
+# what is clipped, and counts a step that the scaler skips.
+SCALE = Point("torch.amp:GradScaler.scale", order=[Feature.REPLAY, Feature.RANK])
+SHARDED_SCALE = Point("torch.distributed.fsdp.sharded_grad_scaler:ShardedGradScaler.scale", order=[Feature.RANK])
+UNSCALE = Point("torch.amp:GradScaler.unscale_", order=[Feature.REPLAY, Feature.MICRO_BATCHES])
+CLIP_NORM = Point("torch.nn.utils.clip_grad:clip_grad_norm_", order=[Feature.REPLAY, Feature.RANK], is_eager_only=True)
+CLIP_VALUE = Point("torch.nn.utils.clip_grad:clip_grad_value_", order=[Feature.REPLAY], is_eager_only=True)
+SCALER_STEP = Point(
+    "torch.amp:GradScaler.step", order=[Feature.FRAMEWORKS, Feature.REPLAY, Feature.RANK, Feature.MICRO_BATCHES]
+)
+SCALER_UPDATE = Point("torch.amp:GradScaler.update", order=[Feature.REPLAY])
+# The rank fires these from PyTorch's hooks around optimizer.step(). DIVISION chooses the features of the next step.
+BEFORE_UPDATE = Event(order=[Feature.MICRO_BATCHES, Feature.TAKEOVER, Feature.REPLAY])
+STEP_END = Event(
+    order=[
+        Feature.LOSS_WEIGHTS,
+        Feature.MICRO_BATCHES,
+        Feature.TAKEOVER,
+        Feature.FILE_GUARD,
+        Feature.FRAMEWORKS,
+        Feature.DIVISION,
+    ]
+)
+BEFORE_FIRST_SYNC = Event(order=[Feature.MICRO_BATCHES])
+ZERO_GRAD = Event("torch.optim:Optimizer.zero_grad", "torch.nn:Module.zero_grad", order=[Feature.RANK])
+
+# Modules, optimizers and schedulers
+
+NEW_MODULE = Event("torch.nn:Module.__init__", order=[Feature.MODULES, Feature.DATA])
+COPIED_MODULE = Event("torch.nn:Module.__setstate__", order=[Feature.MODULES, Feature.DATA])
+EVAL = Point("torch.nn:Module.eval", order=[Feature.ONE_MODEL], is_eager_only=True)
+STATE_DICT = Point("torch.nn:Module.state_dict", order=[Feature.FRAMEWORKS, Feature.ONE_MODEL], is_eager_only=True)
+LOAD_STATE_DICT = Point("torch.nn:Module.load_state_dict", order=[Feature.REPLAY])
+NEW_OPTIMIZER = Event(
+    "torch.optim:Optimizer.__init__",
+    order=[Feature.RANK, Feature.DATA, Feature.MODULES, Feature.LOSS_WEIGHTS, Feature.FILE_GUARD],
+)
+LOADED_OPTIMIZER = Event("torch.optim:Optimizer.__setstate__", order=[Feature.RANK])
+_LR = "torch.optim.lr_scheduler"
+NEW_SCHEDULER = Event(f"{_LR}:LRScheduler.__init__", f"{_LR}:SequentialLR.__init__", order=[Feature.SCHEDULES])
+NEW_LAMBDA_LR = Event(f"{_LR}:LambdaLR.__init__", order=[Feature.RANK])
+NEW_PLATEAU = Event(f"{_LR}:ReduceLROnPlateau.__init__", order=[Feature.RANK])
+PLATEAU_STEP = Point(f"{_LR}:ReduceLROnPlateau.step", order=[Feature.SCHEDULES])
+SCHEDULER_STEP = Point(f"{_LR}:LRScheduler.step", order=[Feature.FRAMEWORKS])
+OWN_SCHEDULER_STEP = Point(order=[Feature.SCHEDULES])  # Of the classes that the script uses.
+
+# Loaders. DATA divides them, and REPLAY leaves the batches of replayed steps unloaded.
+
+_LOADER = "torch.utils.data:DataLoader"
+_STATEFUL = "torchdata.stateful_dataloader:StatefulDataLoader"
+_ITERATOR = "torch.utils.data.dataloader:_BaseDataLoaderIter"
+LOADER_INIT = Point(f"{_LOADER}.__init__", f"{_STATEFUL}.__init__", order=[Feature.DATA])
+LOADER_ITER = Point(f"{_LOADER}.__iter__", f"{_STATEFUL}.__iter__", order=[Feature.DATA])
+LOADER_LEN = Point(f"{_LOADER}.__len__", order=[Feature.DATA])
+OWN_LOADER_LEN = Point(order=[Feature.DATA])  # Of the script's subclasses.
+INDEX_SAMPLER = Point(f"{_LOADER}._index_sampler", order=[Feature.DATA])
+GET_ITERATOR = Point(f"{_LOADER}._get_iterator", order=[Feature.DATA])
+ITERATOR_INIT = Point(f"{_ITERATOR}.__init__", order=[Feature.REPLAY, Feature.DATA])
+NEXT_BATCH = Point(f"{_ITERATOR}.__next__", order=[Feature.REPLAY, Feature.DATA])
+NEXT_INDEX = Point(f"{_ITERATOR}._next_index", order=[Feature.REPLAY])
+FETCH = Point("torch.utils.data._utils.fetch:_MapDatasetFetcher.fetch", order=[Feature.REPLAY, Feature.DATA])
+RANDOM_SPLIT = Point("torch.utils.data.dataset:random_split", order=[Feature.DATA])
+
+# Files. Under --local, SHARED_PATHS gives each copy of the script its own version of a file.
+
+SAVE = Point(
+    "torch.serialization:save",
+    "safetensors.torch:save_file",
+    order=[
+        Feature.DRY_RUN,  # Ends the run of stretto plan instead of proceeding.
+        Feature.REPLAY,  # Proceeds, and then records a digest of the file, or expects the recorded one.
+        Feature.FILE_GUARD,  # Does not proceed if the weights are another step's. Chooses where the file goes.
+        Feature.ONE_MODEL,  # First gives all machines the same weights and buffers.
+    ],
+)
+SCRIPTED_SAVE = Point("torch.jit:RecursiveScriptModule.save", order=[Feature.FILE_GUARD])
+_SHARDED = "torch.distributed.checkpoint"
+SHARDED_SAVE = Point(f"{_SHARDED}:save", f"{_SHARDED}:async_save", order=[Feature.DRY_RUN])
+COMPILED_WRITE = Point(  # These raise no audit event.
+    "torch.serialization:_open_zipfile_writer", "safetensors.torch:serialize_file", order=[Feature.CALLBACK_FILES]
+)
+LOAD = Point("torch.serialization:load", "safetensors.torch:load_file", order=[Feature.REPLAY, Feature.SHARED_PATHS])
+OPEN = Point("io:open", order=[Feature.REPLAY, Feature.SHARED_PATHS])
+TERMINAL_WRITE = Point(order=[Feature.REPLAY])  # Of sys.stdout and sys.stderr.
+EXISTS = Point(
+    "os.path:exists", "os.path:isfile", "pathlib:Path.exists", "pathlib:Path.is_file", order=[Feature.SHARED_PATHS]
+)
+MKDIR = Point("os:mkdir", order=[Feature.SHARED_PATHS])
+RENAME = Point("os:rename", "os:replace", order=[Feature.DRY_RUN, Feature.SHARED_PATHS])
+REMOVE = Point("os:remove", "os:unlink", "os:rmdir", order=[Feature.SHARED_PATHS])
+RMTREE = Point("shutil:rmtree", order=[Feature.SHARED_PATHS])
+AUDIT = AuditEvents(
+    *("open", "os.mkdir", "os.remove", "os.rename", "os.rmdir", "os.truncate"),
+    *("shutil.copyfile", "shutil.rmtree", "sys.excepthook"),
+    order=[Feature.FILE_GUARD, Feature.FIRST_START, Feature.SHARED_PATHS, Feature.REPLAY, Feature.CALLBACK_FILES],
+)

@@ -1,0 +1,24 @@
+"""The parts of the hooks that have handlers. ``intercept/points.py`` has their order."""
+
+from enum import Enum
+
+
+class Feature(Enum):
+    """A feature, whose value says where its code is. A division chooses among the first three."""
+
+    TAKEOVER = "takeover/"
+    MICRO_BATCHES = "accumulation/"
+    LOSS_WEIGHTS = "loss/"
+    REPLAY = "past/"
+    RANK = "script/rank.py"
+    DATA = "data/"
+    MODULES = "script/model/modules.py"
+    SCHEDULES = "script/optimizers/"
+    ONE_MODEL = "script/unannounced_saves.py"
+    CALLBACK_FILES = "script/history/callback_files.py"
+    FILE_GUARD = "files/guard.py"
+    FIRST_START = "files/first_start.py"
+    SHARED_PATHS = "files/shared_paths.py"
+    FRAMEWORKS = "frameworks/"
+    DRY_RUN = "frameworks/dry_run.py"
+    DIVISION = "install.py"
