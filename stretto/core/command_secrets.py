@@ -11,13 +11,15 @@ from typing import Final
 from stretto.errors import UsageError
 
 KNOWN_FORMS: Final = (r"hf_[A-Za-z0-9]{34}", r"PRIVATE KEY-----")
+_IN_COMMANDS: Final = (r"gh[pousr]_\w{30,}", r"\b(github_pat_|sk-)[\w-]{30,}", r"(?<=://)[\w-]{20,}(?=@)")
+"""The tokens of GitHub and OpenAI, and any that stands in place of a URL's user."""
 _PLACEHOLDER: Final = "SECRET"
 _SECRET_NAME: Final = re.compile(
     r"(token|secret|passw(or)?d|passphrase|bearer|(api|access|account|secret)[-_]?key)$", re.IGNORECASE
 )
 _SECRET_VALUE: Final = re.compile(r"(?!--|\$\{?[A-Z_]+\b)[^<\[\s]\S{7,}")
 """A short value could be in any text. The next option, ``$HF_TOKEN`` and ``<|endoftext|>`` are no secrets."""
-_AMBIGUOUS_NAME: Final = re.compile(r"(key|auth|pass|sig|signature)$", re.IGNORECASE)
+_AMBIGUOUS_NAME: Final = re.compile(r"(key|wandb|auth|pass|sig|signature)$", re.IGNORECASE)
 _RANDOM_VALUE: Final = re.compile(r"(?=[A-Za-z]*\d)[A-Za-z\d]{16}")
 """Tells the value of ``--wandb_key`` from that of ``--text_key``."""
 _NAME_AND_VALUE: Final = re.compile(r"""(?<![\w-])([\w-]+)(?=["']?[=:\s]\s*(?:"([^"]*)"|'([^']*)'|(\S+)))""")
@@ -32,7 +34,7 @@ def find_secrets(command: Sequence[str], environ: Mapping[str, str]) -> set[str]
 def hide_secrets(command: Sequence[str]) -> list[str]:
     """Return the words with a placeholder for each secret."""
     longest_first = sorted(find_secrets(command, os.environ), key=len, reverse=True)
-    secret = re.compile("|".join([*map(re.escape, longest_first), *KNOWN_FORMS]))
+    secret = re.compile("|".join([*map(re.escape, longest_first), *KNOWN_FORMS, *_IN_COMMANDS]))
     return [secret.sub(_PLACEHOLDER, word) for word in command]
 
 

@@ -34,6 +34,8 @@ def refusal(words, capsys):
     [
         f"--hub_token {TOKEN}",
         f"--use_auth_token --wandb_key={TOKEN}",
+        f"--wandb {TOKEN}",
+        f"--repo https://{TOKEN}@host/data",
         f"--env=API_KEY={TOKEN}",
         f"""--config '{{"api_key": "{TOKEN}", "steps": 5}}'""",
         f"""-c 'HF_TOKEN="{TOKEN}" python train.py'""",
