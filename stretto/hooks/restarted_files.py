@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -93,6 +94,8 @@ class CatchUpFiles:
         if has_caught_up == self._has_caught_up or not self._data.controller.syncs.has_synced or get_worker_info():
             return
         self._has_caught_up = has_caught_up
+        if not has_caught_up and self._paths is not None:
+            self._paths.on_falling_behind()
         if has_caught_up and self._has_undone:
             self._undo()
         self._name_created()
@@ -201,4 +204,6 @@ def _guard_compiled_writers(guard: FileGuard, skips_save: Callable[[Path], bool]
 
 
 def _has_content(path: str | os.PathLike[str]) -> bool:
-    return os.path.isfile(path) and os.path.getsize(path) > 0
+    with suppress(OSError):  # (another copy may rename it meanwhile)
+        return os.path.isfile(path) and os.path.getsize(path) > 0
+    return False

@@ -124,6 +124,16 @@ OWN_TEXTS = {
     "open log": (["log = open('old', 'w')", "log.write(me); log.close()"], {"old": "0"}),
     "earlier log": (["open('old', 'a').write(me)", "open('old', 'ab').write(me.encode())"], {"old": "old00"}),
     "table": ([ROW, ROW], {"old": "old", "log": "head 00"}),
+    "table by its mode": ([ROW.replace("'a'", "'w' if is_new else 'a'")] * 2, {"old": "old", "log": "head 00"}),
+    "table by its size": (
+        ["Path('log').touch()", "open('log', 'a').write('head ' * (not os.path.getsize('log')) + me)"],
+        {"old": "old", "log": "head 0"},
+    ),
+    "history": (
+        ["path = Path('history.json'); path.write_text((path.read_text() if path.exists() else '') + me)"] * 2,
+        {"old": "old", "history.json": "00"},
+    ),
+    "extended cache": (["rest = 'older'[len(open('old').read()):]; open('old', 'a').write(rest)"], {"old": "older"}),
     "cache": (["open('old', 'w').write(me)", "assert open('old').read() == me"], {"old": "0"}),
 }
 
@@ -143,6 +153,13 @@ def test_a_new_leader_shows_its_whole_logs_but_not_what_it_has_saved_while_it_ca
     machines[1].set_leading(True)
     assert run(1, f"{ROW}; out.write(me); out.close()") == "."
     assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {"log": "head 11", "out": "11", "best": "0"}
+
+
+def test_a_copy_that_has_missed_a_save_does_not_bring_back_its_earlier_one(run, machines, tmp_path):
+    assert run(0, "save('best', 'early')") == run(1, "save('best', 'early'); paths.on_falling_behind()") == "."
+    assert run(0, "save('best', 'late')") == "."
+    machines[1].set_leading(True)
+    assert (tmp_path / "best").read_text() == "late"
 
 
 def test_the_end_names_stale_folders_and_leaves_tensorboard_one_file(run, machines, tmp_path):

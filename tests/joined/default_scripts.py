@@ -29,7 +29,9 @@ def update(optimizer, outputs, targets):
 
 def fixed_batch_size(writes_settings=False):
     """It insists on a new output folder, and would resume from any weights that it finds."""
-    (output := Path(f"out-{MACHINE}")).mkdir()
+    output = Path(f"out-{MACHINE}")
+    assert not output.exists()
+    output.mkdir()
     if writes_settings:
         (output / "settings").write_text("defaults")
     model, optimizer, loader = set_up()

@@ -1,6 +1,7 @@
 """A script that raises under one of Stretto's shortcuts starts again without it. This file is also that script."""
 
 import ast
+import copy
 import signal
 import sys
 import time
@@ -26,13 +27,13 @@ def doubled(x):
 
 
 def train(fault, machine, accumulate=1, at=50):
-    """Three epochs of 30 steps. Each fault but "own" works alone."""
+    """Three epochs of 30 steps. Only the script's "own" faults occur alone too."""
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(8, 8), nn.Dropout(0.1 * (accumulate > 1)), nn.Linear(8, 1))
     optimizer = torch.optim.Adam(model.parameters(), 0.01)
     loader = DataLoader(torch.randn(240 * accumulate, 8), 8, shuffle=True)
     step = 0
-    for _ in range(3):
+    for epoch in range(3):
         labels = []
         for number, x in enumerate(loader, 1):
             output = model(x)
@@ -53,7 +54,12 @@ def train(fault, machine, accumulate=1, at=50):
                 if fault == "placeholder" and step > at:
                     wait_for_return(machine)
         assert fault != "epoch" or len(labels) == len(loader.dataset)
+        if fault == "own at the end" and not epoch:
+            best = copy.deepcopy(model.state_dict())
     torch.save(model.state_dict(), f"{machine}.pt")
+    if fault == "own at the end":
+        torch.save(best, "best.pt")
+        raise ValueError
 
 
 def wait_for_return(machine):
@@ -106,6 +112,14 @@ def test_an_error_of_the_script_ends_the_run_after_one_more_start(join, argument
     ended = join("own", file=__file__, **arguments)
     assert ended.code == 1 and ended.said.count("scripts start") == 1
     assert "failed: AssertionError: a bug of the script" in ended.said
+
+
+def test_a_start_that_fails_at_the_same_place_leaves_the_best_model_of_the_first_one(join):
+    assert forked.ForkedPopen([sys.executable, __file__, "own at the end", "alone"]).wait() == 1
+    alone = torch.load(Path("best.pt").rename("alone.pt"))
+    ended = join("own at the end", file=__file__)
+    assert ended.code == 1 and RETRY in ended.said
+    torch.testing.assert_close(ended.saved("best"), alone)
 
 
 if __name__ == "__main__":

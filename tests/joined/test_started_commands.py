@@ -200,8 +200,8 @@ def start_copy(start, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("exit_code", "lines"), [(0, "0"), (1, "01")])
-def test_a_copy_continues_the_open_log_only_of_one_that_has_failed(start_copy, exit_code, lines):
+@pytest.mark.parametrize(("exit_code", "lines"), [(0, "0"), (1, "1")])
+def test_an_open_log_has_the_lines_of_the_copy_that_leads_last(start_copy, exit_code, lines):
     code = "log = open('log', 'a'); open('ready', 'w')\nwhile not os.path.exists('go-{0}'): time.sleep(0.01)\n"
     code = "import time; " + code + "log.write('{0}'); {1}"
     copies = []
@@ -210,6 +210,7 @@ def test_a_copy_continues_the_open_log_only_of_one_that_has_failed(start_copy, e
         wait_until_ready()
         Path("ready").unlink()
     for machine, copy in enumerate(copies):
+        copy.set_leading(machine == 0 or bool(exit_code))
         Path(f"go-{machine}").touch()
         finish(copy)
     assert Path("log").read_text() == lines

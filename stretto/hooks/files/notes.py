@@ -31,11 +31,11 @@ class Note:
         writers: those that have written it, and have not deleted it since.
         hidden: where their other versions are.
         replayed: those that have written their version while they caught up.
-        readers: those that have read another one's version.
+        readers: those that have read another one's version, each with the size that it had.
         removers: those that have deleted it, each with whether it had written it.
         renames: how often each has renamed it.
         base: its size before any copy appended to it.
-        is_begun_by_appending: whether appending has created it.
+        hidden_below: a new log with fewer bytes exists only for its writers and readers.
         is_from_leader: whether a copy has written it while it led the training.
     """
 
@@ -44,11 +44,11 @@ class Note:
     writers: list[str] = field(default_factory=list)
     hidden: dict[str, str] = field(default_factory=dict)
     replayed: list[str] = field(default_factory=list)
-    readers: list[str] = field(default_factory=list)
+    readers: dict[str, int] = field(default_factory=dict)
     removers: dict[str, bool] = field(default_factory=dict)
     renames: dict[str, int] = field(default_factory=dict)
     base: int | None = None
-    is_begun_by_appending: bool = False
+    hidden_below: int = 0
     is_from_leader: bool = False
 
     @property

@@ -4,7 +4,7 @@
 2. A path that several copies have written stays until the last of them has renamed or deleted it.
 3. Creating, renaming or deleting a path succeeds if another copy has done that already, and spares what that copy has
    saved there since.
-4. A copy that has no whole version of a log, as after a restart, appends to it only while it leads.
+4. A copy that has no whole version of a log, as after a restart, appends to it only while it leads (``logs``).
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from typing import Any, Final
 from ..intercept import points
 from ..intercept.patch import Function
 from ..shared.features import Feature
+from . import logs
 from .config import CACHES, SYSTEM_FOLDERS, SharingConfig
 from .notes import Note, Notes
 from .undo_log import resolve, walk_files
@@ -55,6 +56,7 @@ class SharedPaths:
         points.MKDIR.set(Feature.SHARED_PATHS, partial(self._change, self._make_folder))
         points.RENAME.set(Feature.SHARED_PATHS, partial(self._change, self._rename))
         points.EXISTS.set(Feature.SHARED_PATHS, self._exists)
+        points.STAT.set(Feature.SHARED_PATHS, self._stat)
         points.OPEN.set(Feature.SHARED_PATHS, self._open)
         points.AUDIT.set(Feature.SHARED_PATHS, self._on_event)
 
@@ -129,8 +131,8 @@ class SharedPaths:
     def _find_readable(self, path: Path) -> str | None:
         """Return this copy's hidden version, unless the run's file is better than what a replay has written."""
         note = self._notes.read(path)
-        if self._copy not in (*note.writers, *note.readers):
-            note.readers.append(self._copy)
+        if self._copy not in (*note.writers, *note.readers) and path.is_file():
+            note.readers[self._copy] = path.stat().st_size
             self._notes.save(note)
         hidden = self._versions.find_hidden(note)
         return None if hidden is None or self._is_outdated(note) else str(hidden)
@@ -138,17 +140,31 @@ class SharedPaths:
     def _is_outdated(self, note: Note) -> bool:
         return self._copy in note.replayed and not self.is_behind()
 
-    def _exists(self, proceed: Callable[..., bool], /, *args: Any, **kwargs: Any) -> bool:
-        """Hide a log that only other copies have begun, since a script writes its header only into a new one."""
-        if not (exists := proceed(*args, **kwargs)) or not args or self._config.is_restart:
-            return exists
-        path = self._find_result(args[0], follows_link=True)
+    def _find_size(self, name: object, actual: int) -> int | None:
+        """Return the size that an existing file has for this copy; None for a log that it has yet to begin."""
+        path = self._find_result(name, follows_link=True)
         if path is None or not self._notes.has(path):
-            return True
+            return actual
         with self._turn():
             note = self._notes.read(path)
-            is_foreign = self._copy not in note.writers and bool(self._notes.find_others(note.writers))
-            return not (is_foreign and note.is_begun_by_appending)
+            if (hidden := self._versions.find_hidden(note)) is not None and not self._is_outdated(note):
+                return hidden.stat().st_size
+            is_foreign = self._copy not in (*note.writers, *note.readers) and self._notes.find_others(note.writers)
+            is_log = (note.hidden_below or logs.is_named_like_log(path)) and path.is_file()
+            return (
+                logs.find_start(note, self._copy) if is_foreign and is_log and not self._config.is_restart else actual
+            )
+
+    def _exists(self, proceed: Callable[..., bool], /, *args: Any, **kwargs: Any) -> bool:
+        return proceed(*args, **kwargs) and (not args or self._find_size(args[0], 0) is not None)
+
+    def _stat(self, proceed: Function, /, path: Any, **kwargs: Any) -> Any:
+        found = proceed(path, **kwargs)
+        if not (stat.S_ISREG(found.st_mode) and logs.is_named_like_log(path)) or kwargs.get("dir_fd") is not None:
+            return found
+        kind, (fields, times) = found.__reduce__()
+        size = self._find_size(path, found.st_size) or 0
+        return kind((*fields[: stat.ST_SIZE], size, *fields[stat.ST_SIZE + 1 :]), times)
 
     # Writing
 
@@ -160,7 +176,7 @@ class SharedPaths:
         with self._turn():
             if writes:
                 with self._notes.editing(path) as note:
-                    place = self._begin_anew(note) if "w" in mode else self._find_log(note)
+                    place = self._find_writable(note, mode)
             else:
                 place = Path(self._find_readable(path) or path)
             opened = proceed(file if place in (path, None) else place, mode, *args, **kwargs)
@@ -168,8 +184,26 @@ class SharedPaths:
         raw: Any = getattr(buffer, "raw", buffer)
         raw.name = os.fspath(file)
         if place is None:
-            raw.write = self._make_writer(path, opened.fileno())
+            raw.write = logs.make_leader_writer(self._notes, path, opened.fileno())
         return opened
+
+    def _find_writable(self, note: Note, mode: str) -> Path | None:
+        is_text = "b" not in mode
+        has_name = logs.is_named_like_log(note.path)
+        is_log = is_text and has_name if "w" in mode else is_text or has_name
+        if is_log and not note.path.exists():
+            note.hidden_below = sys.maxsize if self.is_training else logs.HEADER_BYTES
+        if "w" in mode:
+            return self._begin_anew(note)
+        return self._find_log(note) if is_log else self._versions.find_hidden(note) or note.path  # (as of a download)
+
+    def on_falling_behind(self) -> None:
+        """The leader may now save what this copy does not, so its versions no longer count."""
+        with self._turn():
+            for note in self._notes.read_all():
+                if self._copy in note.writers and self._copy not in note.replayed:
+                    note.replayed.append(self._copy)
+                    self._notes.save(note)
 
     def _choose_place(self, note: Note, *, must_show: bool = False) -> Path:
         note.replayed = [copy for copy in note.replayed if copy != self._copy] + [self._copy] * self.is_behind()
@@ -182,7 +216,6 @@ class SharedPaths:
         place = self._choose_place(note, must_show=must_show)
         if place == note.path:
             note.base = None
-            note.is_begun_by_appending = False
             if is_shared and place.exists():
                 _copy_start(place, place, 0)
         return place
@@ -192,7 +225,6 @@ class SharedPaths:
         path = note.path
         if not path.exists():
             note.base = 0
-            note.is_begun_by_appending = True
             return self._choose_place(note)
         if note.base is None:
             note.base = path.stat().st_size
@@ -207,27 +239,12 @@ class SharedPaths:
                 return None
             size = path.stat().st_size
         else:
-            size = note.base
+            size = note.readers.get(self._copy, logs.find_start(note, self._copy) and note.base) or 0
         is_in_use = bool(self._notes.find_others([note.shown]))
         place = self._choose_place(note)
         if is_in_use or place != path or size < path.stat().st_size:
             _copy_start(path, place, size)
         return place
-
-    def _make_writer(self, path: Path, descriptor: int) -> Callable[[bytes], int]:
-        """Each write asks anew, since a log may stay open while the leader fails."""
-        leads = False
-        write, is_finalizing = os.write, sys.is_finalizing  # (Python may flush a file after it has cleared the modules)
-
-        def write_if_leading(data: bytes) -> int:
-            nonlocal leads
-            if not (leads or is_finalizing()) and self._notes.leads:
-                with path.open("ab") as present:
-                    os.dup2(present.fileno(), descriptor, inheritable=False)
-                leads = True
-            return write(descriptor, data) if leads else len(data)
-
-        return write_if_leading
 
     def save(self, write: Callable[[Any], Any], name: object, before_showing: Callable[[], None]) -> Any:
         """Return ``write(name)``, for a writer that has finished its file when it returns. The file appears whole."""

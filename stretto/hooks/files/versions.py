@@ -60,13 +60,14 @@ class Versions:
     def withdraw(self, note: Note) -> bool:
         """Drop this copy's version. Return whether the path must stay, for other copies."""
         self.drop_hidden(note)
+        note.readers.pop(self._copy, None)
         note.removers[self._copy] = self._copy in note.writers
         note.writers = [copy for copy in note.writers if copy != self._copy]
         others = self._notes.find_others(note.writers)
         if not others:
             note.shown = ""
             note.base = None
-            note.is_begun_by_appending = False
+            note.hidden_below = 0
         elif note.shown == self._copy:
             self.show(note, others[0])
             note.shown = others[0]

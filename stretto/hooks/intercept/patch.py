@@ -40,8 +40,9 @@ def assign_with_aliases(owner: object, name: str, patched: Any) -> None:
     for other in (package, builtins, getattr(pathlib, "_normal_accessor", None)):  # (Python 3.10 has the last one)
         if getattr(other, name, None) is original:
             setattr(other, name, patched)
-    if original in os.supports_dir_fd:
-        os.supports_dir_fd.add(patched)
+    for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
+        if original in functions:
+            functions.add(patched)
 
 
 @contextmanager

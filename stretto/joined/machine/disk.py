@@ -21,6 +21,7 @@ from stretto.hooks.shared.checkpoints import list_whole, step_of
 from stretto.joined.launch import Launch
 from stretto.joined.machine.backup import FoundBackup, MachineBackup
 from stretto.joined.machine.disk_tensors import DiskTensors
+from stretto.joined.machine.earlier_files import return_archive
 from stretto.joined.machine.host import ThisHost
 from stretto.joined.machine.library import Collectives
 from stretto.joined.machine.memory import SharedMemory
@@ -372,9 +373,11 @@ class ThisDisk(Disk):
 
     def _deliver_shared_paths(self, final: Status) -> None:
         gather(self._group, 0, int)  # (afterward, no command runs)
-        files = self._host.script.files if self._host.script and final.label == self._group.label else None
-        if files is not None and (line := files.deliver()):
-            report(line)
+        script = self._host.script
+        if script is not None and script.files is not None and final.label == self._group.label:
+            if line := script.files.deliver():
+                report(line)
+            return_archive(script.undo_log)
 
     def _keep_final(self, folder: RunFolder, state: RunState) -> None:
         if (saved := self._snapshot(state)) is None:

@@ -75,18 +75,32 @@ def _find_sharing(launch: Launch, machine: int, *, is_restart: bool) -> SharingC
     )
 
 
-def close_undo_log(log: UndoLog, *, had_nothing_to_train: bool = False) -> None:
-    """Call it when the command has ended. Its changes stand if its script had caught up, or had nothing to train."""
+def close_undo_log(log: UndoLog, *, had_nothing_to_train: bool = False, was_in_vain: bool = False) -> None:
+    """Call it when the command has ended. Its changes stand if its script had caught up, or had nothing to train.
+
+    A start ``was_in_vain`` if it has failed where the one before it did. That one's best model is the better one.
+    """
     try:
         if log.caught_up_at is None and not had_nothing_to_train:
             log.undo(keeps_changes=not log.config.protects_all)
         else:
             log.archive_all()
+        if was_in_vain:
+            _restore_archived(log)
         return_archive(log)
     except OSError as e:
         logger.error(_describe_failure(log, e))
     else:
         log.remove()
+
+
+def _restore_archived(log: UndoLog) -> None:
+    """Put back the originals that this start has archived."""
+    for original in list(walk_files(archive := Path(log.config.archive))):
+        places = (Path(base, original.relative_to(archive)) for base in (log.config.root, "/"))
+        if (path := next(filter(os.path.isfile, places), None)) is not None:
+            move_file(original, path)
+    remove_empty_folders(archive.parent)
 
 
 def set_aside(log: UndoLog, paths: Iterable[Path], since: float = 0.0) -> None:

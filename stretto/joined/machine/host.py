@@ -109,7 +109,10 @@ class ThisHost:
             self.mark = working_folder.put_mark()
         if config.stages and briefing.has_begun:
             self._keep_run(machine, config)
-        script = RunningScript(self._launch, config, machine, self._memory, briefing, leads=self._role.is_shown)
+        reached = 0 if self.script is None else self.script.global_step
+        script = RunningScript(
+            self._launch, config, machine, self._memory, briefing, leads=self._role.is_shown, failed_at=reached
+        )
         script.buffers = self.buffers
         self.script = script
         return script

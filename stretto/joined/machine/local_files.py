@@ -7,7 +7,7 @@ import re
 import shutil
 import tempfile
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import accumulate
 from pathlib import Path
@@ -26,9 +26,14 @@ _NAMED_PATHS: Final = 5
 
 
 class CopyFiles:
-    """The files of one start of the command. Create it before that start."""
+    """The files of one start of the command. Create it before that start.
 
-    def __init__(self, config: SharingConfig) -> None:
+    Args:
+        before_replacing: gets each file of a former leader that a version of this copy is about to replace.
+    """
+
+    def __init__(self, config: SharingConfig, before_replacing: Callable[[Path], None] = lambda _: None) -> None:
+        self._before_replacing = before_replacing
         self._config = config
         self._copy = config.copy
         self._notes = Notes(config)
@@ -69,7 +74,9 @@ class CopyFiles:
         notes = [note for note in self._notes.read_all() if self._copy in note.hidden]
         open_files = list_open_files() if notes else set()
         for note in notes:
-            if self._copy not in note.replayed or Path(note.hidden[self._copy]) in open_files:
+            hidden = self._versions.find_hidden(note)
+            if hidden is not None and (self._copy not in note.replayed or hidden in open_files):
+                self._before_replacing(note.path)
                 self._versions.show(note, self._copy)
             self._versions.drop_hidden(note)
             self._notes.save(note)
@@ -103,7 +110,8 @@ class CopyFiles:
         own, stale = ([path for path in paths if not _has_events(path)] for paths in (own, stale))
         if not stale:
             return ""
-        return f"the result is in {_list(own)}. Other copies of the script have left stale files in {_list(stale)}"
+        line = f"the result is in {_list(own)}. Other copies of the script have left stale files in {_list(stale)}"
+        return line + ". Look there for the logs and the best model from before the restart" * self._config.is_restart
 
     def _find_namesakes(self, notes: Sequence[Note]) -> tuple[list[Path], list[Path]]:
         """Return the paths that this copy and the others have named differently, as by the clock."""
@@ -113,7 +121,7 @@ class CopyFiles:
             notes = [note for note in notes if not _has_machine_in_name(note)]
         if self._config.is_restart:  # It has not saved the checkpoints of the steps that it has missed.
             used |= {note.path for note in notes if note.is_from_leader}
-        own = [note.path for note in notes if note.writers == [self._copy] and _may_be_output(note.path)]
+        own = [note.path for note in notes if self._copy in note.writers and _may_be_output(note.path)]
         stale = _select_alike([note.path for note in notes if note.path not in used and _may_be_output(note.path)], own)
         return _select_alike(own, stale), stale
 

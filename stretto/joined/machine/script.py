@@ -46,6 +46,7 @@ from stretto.joined.machine.ranks import Ranks
 from stretto.joined.machine.shortcuts import ShortcutFailures
 from stretto.joined.machine.state_holders import StateHolders, find_replicas
 from stretto.joined.protocol import frozen
+from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.layout import Slot, find_slots, optimizer_of
 from stretto.joined.protocol.ports import Block
 from stretto.joined.protocol.retries import list_shortcuts
@@ -64,7 +65,7 @@ _MEASURED_ROUNDS: Final = 9
 
 
 class RunningScript:
-    """Trains one shard of the data.
+    """The command of one machine. ``failed_at`` is the step in which its predecessor has ended.
 
     Attributes:
         config: with which each start of the command begins.
@@ -90,7 +91,9 @@ class RunningScript:
         *,
         is_dry_run: bool = False,
         leads: bool = False,
+        failed_at: int = 0,
     ) -> None:
+        self._failed_at = failed_at
         self._leads = leads
         self._is_dry_run = is_dry_run
         self.briefing = briefing
@@ -134,7 +137,7 @@ class RunningScript:
             may_start_again=self.config.options.divide == "auto" and not self.config.division,
         )
         sharing = self.undo_log.config.sharing
-        self.files = None if sharing is None else CopyFiles(sharing)
+        self.files = None if sharing is None else CopyFiles(sharing, self._archive_if_in_doubt)
         self.set_leading(self._leads)
         self._command = Command(
             self._launch, replace(settings, kernels=native.loaded_path(), undo_log=self.undo_log.config)
@@ -511,6 +514,11 @@ class RunningScript:
         self._ranks.close()
         self._close_undo_log()
 
+    def _archive_if_in_doubt(self, path: Path) -> None:
+        """A script that lacks its past may have taken a worse model for its best."""
+        if self.has_false_past or (self.undo_log.config.is_needed_at_once and division_of(self.config).has_shards):
+            self.undo_log.add_to_archive(path)
+
     def _close_undo_log(self, *, had_nothing_to_train: bool = False) -> None:
         if self.exit_code != 0 and self.files is not None:
             self.files.discard()
@@ -518,7 +526,10 @@ class RunningScript:
         self.files_of_set_up += of_set_up
         self.files_of_training += of_training
         self.replaced_files |= self.undo_log.list_replaced()
-        close_undo_log(self.undo_log, had_nothing_to_train=had_nothing_to_train)
+        was_in_vain = (
+            bool(self.exit_code and self.config.disabled_shortcuts) and 0 < self.global_step <= self._failed_at
+        )
+        close_undo_log(self.undo_log, had_nothing_to_train=had_nothing_to_train, was_in_vain=was_in_vain)
 
 
 def _combine_records(arrivals: Sequence[Arrival]) -> RecordPiece | None:

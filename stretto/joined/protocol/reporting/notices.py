@@ -8,6 +8,7 @@ from typing import Final
 from stretto.core.user_messages import Detail, UserMessage
 from stretto.hooks.messages.leader import RETRY, Decision
 from stretto.hooks.shared.reasons import Reason
+from stretto.hooks.shared.shortcuts import SLICING
 from stretto.joined.protocol import attendance, rates
 from stretto.joined.protocol.attendance import is_current
 from stretto.joined.protocol.divisions import division_of
@@ -122,6 +123,8 @@ class Notices:
         self._say(f"the run continues from its saved state, after step {step:,}")
 
     def on_start(self, plan: Plan, config: RunConfig, weights: int) -> None:
+        if SLICING in config.disabled_shortcuts:
+            return  # The line about the new start has said how the machines train.
         for line in describe_start(plan, config, weights):
             self._say(line)
         self._first_deviation = find_first_deviation(plan, config)
