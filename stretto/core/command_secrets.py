@@ -11,8 +11,8 @@ from typing import Final
 from stretto.errors import UsageError
 
 KNOWN_FORMS: Final = (r"hf_[A-Za-z0-9]{34}", r"PRIVATE KEY-----")
-_IN_COMMANDS: Final = (r"gh[pousr]_\w{30,}", r"\b(github_pat_|sk-)[\w-]{30,}", r"(?<=://)[\w-]{20,}(?=@)")
-"""The tokens of GitHub and OpenAI, and any that stands in place of a URL's user."""
+_IN_COMMANDS: Final = (r"gh[pousr]_\w{30,}", r"\b(github_pat_|sk-)[\w-]{30,}")
+"""The tokens of GitHub and OpenAI."""
 _PLACEHOLDER: Final = "SECRET"
 _SECRET_NAME: Final = re.compile(
     r"(token|secret|passw(or)?d|passphrase|bearer|(api|access|account|secret)[-_]?key)$", re.IGNORECASE
@@ -23,7 +23,8 @@ _AMBIGUOUS_NAME: Final = re.compile(r"(key|wandb|auth|pass|sig|signature)$", re.
 _RANDOM_VALUE: Final = re.compile(r"(?=[A-Za-z]*\d)[A-Za-z\d]{16}")
 """Tells the value of ``--wandb_key`` from that of ``--text_key``."""
 _NAME_AND_VALUE: Final = re.compile(r"""(?<![\w-])([\w-]+)(?=["']?[=:\s]\s*(?:"([^"]*)"|'([^']*)'|(\S+)))""")
-_URL_PASSWORD: Final = re.compile(r"://[^\s/:@]*:([^\s/]+)@")
+_URL_PASSWORD: Final = re.compile(r"://(?:[^\s/:@]*:|(?=(?:[\w-]{20,}|SECRET)@))([^\s/]+)@")
+"""A token may also stand in place of the user."""
 
 
 def find_secrets(command: Sequence[str], environ: Mapping[str, str]) -> set[str]:
