@@ -74,8 +74,8 @@ def install() -> None:
     if settings.undo_log is not None:
         guard_files(guard_for(settings.undo_log), data, lambda: rank.past)
     frameworks.install(rank, data, settings, _say)
-    for point in (points.CLIP_VALUE, points.SAVE, points.LOAD):  # A script may import these before they have handlers.
-        point.patch()
+    for point in (points.CLIP_VALUE, points.SCALER_UPDATE, points.EVAL, points.STATE_DICT, points.SAVE, points.LOAD):
+        point.patch()  # A script may keep a reference before these have a handler.
 
 
 def _follow_objects(data: RankData, modules: Modules, schedules: Schedules) -> None:

@@ -73,6 +73,7 @@ def test_a_recorded_call_has_its_own_modes_and_lets_its_model_die():
         ({"calls": 0}, lambda x: x.update(calls=1)),
         (torch.zeros(2), lambda x: x.data.add_(1)),
         (deque([1], maxlen=1), lambda x: x.append(2)),
+        ([[[[[0] * 10_000]]]], lambda x: x[0][0][0][0].__setitem__(-1, 1)),
         ([Box([])], lambda x: x[0].content.append(1)),
         (torch.Generator(), lambda x: torch.rand(1, generator=x)),
     ],

@@ -1,6 +1,7 @@
 """Each function of PyTorch and Python is patched once, by one package, and its handlers run in their stated order."""
 
 import ast
+import importlib.util
 import pickle
 import sys
 from pathlib import Path
@@ -16,6 +17,7 @@ from stretto import hooks
 from stretto.hooks.intercept import points
 from stretto.hooks.intercept.dispatch import set_unused
 from stretto.hooks.shared.features import Feature
+from stretto.hooks.shared.import_watch import when_imported
 
 HOOKS = Path(hooks.__file__).parent
 PATCHING = {"setattr", "delattr", "replace", "replaced", "assigned", "assign_with_aliases", "_replace", "_replace_all"}
@@ -133,6 +135,13 @@ def test_a_handler_sees_neither_the_layers_of_a_model_nor_other_threads(seen):
     (thread := Thread(target=model, args=[torch.ones(1)])).start()
     thread.join()
     assert len(seen) == 2
+
+
+def test_a_module_is_patched_even_if_a_library_has_only_looked_for_it_first(monkeypatch):
+    monkeypatch.delitem(sys.modules, "colorsys", raising=False)
+    when_imported("colorsys", (patched := []).append)
+    assert importlib.util.find_spec("colorsys") and not patched
+    assert [importlib.import_module("colorsys")] == patched
 
 
 def test_a_function_is_patched_under_all_its_names_so_that_pickle_finds_it(seen, tmp_path):

@@ -39,7 +39,7 @@ def survey(*models, first_step=lambda _: None):
             modules.add(module)
     modules.uses.watch_calls()
     first_step(modules)
-    modules.uses.stop_watching()
+    modules.uses.calls.stop()
     modules.survey(begins_training=True)
     return modules
 

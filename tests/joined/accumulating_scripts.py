@@ -4,6 +4,7 @@ Like nanoGPT, they draw their batches from PyTorch's global generator.
 """
 
 import ast
+import contextlib
 import copy
 import gc
 import os
@@ -359,6 +360,19 @@ def looks_after_update():
         x, y = draw()
         logits = model(x)
         criterion(logits, y).backward()
+
+
+def catches_error_in_backward():
+    def fail(_):
+        raise torch.OutOfMemoryError
+
+    model = Model()
+    for turn, _ in enumerate(train(model)):
+        x, y = draw()
+        hook = model.embed.weight.register_post_accumulate_grad_hook(fail if turn == 43 else lambda _: None)
+        with contextlib.suppress(torch.OutOfMemoryError):
+            criterion(model(x), y).backward()
+        hook.remove()
 
 
 def doubled(x):

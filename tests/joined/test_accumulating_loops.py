@@ -136,3 +136,7 @@ def test_only_the_first_look_after_an_update_comes_too_late_and_says_so(join):
 def test_each_way_to_read_a_placeholder_gives_its_true_values(join):
     _, forward, _ = compare(join, "reads_in_many_ways")
     assert forward < 0.75
+
+
+def test_a_loop_that_catches_an_error_of_its_backward_pass_still_clips_the_sum(join):
+    compare(join, "catches_error_in_backward")

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Final
 
+from ..intercept.patch import assigned
 from ..shared.shortcut_use import Shortcuts
 from ..shared.shortcuts import DEFERRING, TRACKING
 from .examples import Examples
@@ -40,14 +41,8 @@ class ForwardState:
         self.can_defer = True
         self.updates = 0
 
-    @contextmanager
-    def busy(self) -> Iterator[None]:
-        before = self.is_busy
-        self.is_busy = True
-        try:
-            yield
-        finally:
-            self.is_busy = before
+    def busy(self) -> AbstractContextManager[None]:
+        return assigned(self, "is_busy", True)
 
     def may_track(self) -> bool:
         return self._shortcuts.begin(TRACKING)

@@ -145,13 +145,15 @@ class AccumulatingLoop:
             # An early send waits for all machines, so no forward passes may remain.
             self._controller.work.begin_pass(current.passes, may_send_early=self._was_deferred)
         current.add(batch)
-        if not is_skipped:
-            with self._accumulating():
-                proceed(loss)
-        if current.is_full or (current.plan is None and not self._has_plain_gradients()):
-            self._close_sum()
-        else:
-            self._reads.watch()
+        try:
+            if not is_skipped:
+                with self._accumulating():
+                    proceed(loss)
+        finally:  # A script may catch a lack of memory, and go on.
+            if current.is_full or (current.plan is None and not self._has_plain_gradients()):
+                self._close_sum()
+            else:
+                self._reads.watch()
 
     @contextmanager
     def _accumulating(self) -> Iterator[None]:

@@ -6,9 +6,8 @@ If ``forward()`` does ``self.calls += 1``, :func:`read_effects` has another summ
 from __future__ import annotations
 
 import random
-from collections import UserDict, deque
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from dataclasses import is_dataclass
 from itertools import islice
 from typing import Any, Final, TypeVar
 
@@ -28,6 +27,8 @@ SAMPLE_NUMEL: Final = 1 << 12
 _DEPTH: Final = 3
 _WIDTH: Final = 1 << 13
 _NUMEL: Final = 1 << 20
+_MOST_ITEMS: Final = 64
+CONTAINERS: Final = (list, tuple, dict, deque)
 _OF_PYTORCH: Final = frozenset(vars(nn.Module()))
 
 
@@ -37,18 +38,14 @@ def find_changes(before: Mapping[K, object], after: Mapping[K, object]) -> list[
 
 
 def summarize(
-    value: object, describe: Callable[[Any, int], Iterable[object]], list_fields: Callable[[Any], Collection[object]]
+    value: object, describe: Callable[[Any, int], Iterable[object]], list_parts: Callable[[Any], Collection[object]]
 ) -> list[object]:
     """Return the marks of a value and its parts. It goes level by level, so a long list hides no counter beside it.
 
     Args:
         describe: yields the marks of one part, of which it may read so many elements.
-        list_fields: returns the parts of an object that is no built-in container.
+        list_parts: returns the parts of a container or an object.
     """
-
-    def list_parts(x: object) -> Collection[object]:
-        return x.values() if isinstance(x, dict) else x if isinstance(x, (list, tuple, deque)) else list_fields(x)
-
     summary: list[object] = []
     level = [value]
     for _ in range(_DEPTH + 1):
@@ -63,7 +60,7 @@ def read_effects(call: Call) -> dict[tuple[str, int], object]:
     if call.module is None:
         return {}
     state = {
-        (f"{type(module).__name__}.{name}", id(module)): summarize(value, _describe, _list_fields) or None
+        (f"{type(module).__name__}.{name}", id(module)): summarize(value, _describe, _list_last) or None
         for module in call.module.modules()
         if not isinstance(module, NormBase)
         for name, value in {**vars(module), **own_buffers(module), **own_parameters(module)}.items()
@@ -79,15 +76,17 @@ def list_values(batch: object) -> list[object]:
     return [fingerprint(x) if isinstance(x, Tensor) else x for x in values if isinstance(x, (Tensor, str, int, float))]
 
 
-def _list_fields(value: object) -> list[object]:
-    return list(getattr(value, "__dict__", {}).values()) if is_dataclass(value) or isinstance(value, UserDict) else []
+def _list_last(value: object) -> list[object]:
+    """Each tensor takes a checksum, and a container mostly changes at its end."""
+    items = [*value] if isinstance(value, deque) else value
+    return leaves(items)[-_MOST_ITEMS:] if isinstance(value, CONTAINERS) else []
 
 
-def _describe(value: Any, numel: int) -> Iterator[object]:
-    if isinstance(value, (list, tuple, dict, deque)):
-        yield len(value)
+def _describe(value: Any, _: int) -> Iterator[object]:
+    if isinstance(value, CONTAINERS):
+        yield len(value), len(leaves(value))
     elif isinstance(value, Tensor):
-        yield fingerprint(value, max(1, min(numel, SAMPLE_NUMEL)))
+        yield fingerprint(value, SAMPLE_NUMEL)
     elif isinstance(value, torch.Generator):
         yield fingerprint(value.get_state())
     elif type(value) is random.Random:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterator
-from functools import wraps
 from itertools import chain
 from typing import Any
 
 from torch.utils.data import DataLoader
 
+from ..intercept.patch import Function, replace
 from .loaders import Loaders
 
 
@@ -34,28 +34,25 @@ class _FastaiBatches:
 
 def patch_fastai(loaders: Loaders, module: Any) -> None:
     own_length = module.DataLoader.__len__
-    own_iterator = module.DataLoader.__iter__
 
     def find_stand_in(loader: Any) -> Any:
         """Each batch of a language model continues the one before it, so machines cannot take turns in those."""
-        is_plain = type(loader).__len__ is length and "seq_len" not in vars(loader)
+        is_plain = type(loader).__len__ is module.DataLoader.__len__ and "seq_len" not in vars(loader)
         if loaders.are_followed() and is_plain and loader.shuffle and loader.bs and loader.n:
             return DataLoader(loader.dataset, batch_sampler=_FastaiBatches(loader, own_length(loader)))
         return None
 
-    @wraps(own_length)
-    def length(loader: Any) -> Any:
+    def length(_: object, loader: Any) -> Any:
         return own_length(loader) if (stand_in := find_stand_in(loader)) is None else len(stand_in)
 
-    @wraps(own_iterator)
-    def iterate(loader: Any) -> Any:
+    def iterate(own_iterator: Function, loader: Any) -> Any:
         if (stand_in := find_stand_in(loader)) is None:
             return own_iterator(loader)
         batches = loaders.index_sampler(stand_in, stand_in.batch_sampler)
         return loaders.iterate(stand_in, lambda: _load(loader, own_iterator, iter(batches)))
 
-    module.DataLoader.__len__ = length
-    module.DataLoader.__iter__ = iterate
+    replace(module.DataLoader, "__len__", length)
+    replace(module.DataLoader, "__iter__", iterate)
 
 
 def _load(loader: Any, iterate: Callable[[Any], Iterator[Any]], batches: Iterator[list[int]]) -> Iterator[Any]:

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import random
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
 from numbers import Integral
@@ -19,6 +19,7 @@ from weakref import WeakSet
 import torch
 from torch.utils.data import DataLoader
 
+from ..intercept.patch import assigned
 from ..shared.counters import read_counters
 from ..shared.features import Feature
 from ..shared.optional_numpy import HAS_NUMPY, np
@@ -89,16 +90,10 @@ class LazyLoading:
         place = partial(_place, loader.device if is_prepared else None)
         return Deferral(None if obstacle else source, obstacle, place, choose, per_step, evaluates)
 
-    @contextmanager
-    def deferring(self, deferral: Deferral) -> Iterator[None]:
+    def deferring(self, deferral: Deferral) -> AbstractContextManager[None]:
         if deferral.obstacle and not deferral.evaluates:
             self.explain(deferral.obstacle)
-        outer = self._deferral
-        self._deferral = deferral
-        try:
-            yield
-        finally:
-            self._deferral = outer
+        return assigned(self, "_deferral", deferral)
 
     @property
     def leaves_out_batches(self) -> bool:

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Any
 
 from torch import nn
 from torch.utils.data import DataLoader
 
+from ..intercept.patch import assigned
 from ..messages.data import DataOrder, DataState, Shortfall
 from ..settings import Settings
 from ..shared.recipes import Recipe
@@ -118,14 +119,9 @@ class RankData:
         if isinstance(loader, DataLoader):
             self._sources.name_training(loader)
 
-    @contextmanager
-    def evaluating(self) -> Iterator[None]:
+    def evaluating(self) -> AbstractContextManager[None]:
         """Inside, a framework evaluates, so all loaders are whole."""
-        self._sources.evaluations += 1
-        try:
-            yield
-        finally:
-            self._sources.evaluations -= 1
+        return assigned(self._sources, "evaluations", self._sources.evaluations + 1)
 
     @property
     def may_train(self) -> bool:

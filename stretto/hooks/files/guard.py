@@ -81,11 +81,7 @@ class FileGuard:
                 if self.log.config.protects_all:
                     self.log.note_rename(target)
 
-    def record_first_start(self) -> None:
-        """Begin to tell :attr:`first_start` of each change."""
-        points.AUDIT.set(Feature.FIRST_START, self._on_recorded_event)
-
-    def _on_recorded_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+    def record_first_start(self, event: str, arguments: tuple[Any, ...]) -> None:
         if threading.get_ident() in self._paused_threads:
             return
         start = self.first_start
@@ -181,7 +177,7 @@ def guard_for(config: UndoConfig) -> FileGuard:
     if config.is_needed_at_once:
         guard.install()
     if config.lists_new_files:
-        guard.record_first_start()
+        points.AUDIT.set(Feature.FIRST_START, guard.record_first_start)
     if config.sharing is not None:
         share_paths(config.sharing)
     return guard

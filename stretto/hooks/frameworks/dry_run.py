@@ -44,7 +44,7 @@ _SAVES: Final = {
 
 
 class _Silent:
-    """Stands for any tracker."""
+    """A tracker that accepts any call, and does nothing."""
 
     def __getattr__(self, name: str) -> _Silent:
         if name.startswith("__"):
@@ -111,9 +111,9 @@ class _ScriptSaves:
         if paths and not self._context.controller.counter.global_step:
             return original(*args, **kwargs)
         self._end_if_timed()
-        name = getattr(original, "__qualname__", "save")
+        name = getattr(original, "__qualname__", "saving a model")
         self._context.say_once(
-            f"{name}() writes nothing under stretto plan. If the script needs that file, let it save later"
+            f"{name} writes nothing under stretto plan. If the script needs that file, let it save later"
         )
         self._unwritten.update(map(str, paths))
         return None

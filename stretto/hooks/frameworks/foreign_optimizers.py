@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from ..intercept import points
-from ..intercept.patch import Function, replace
+from ..intercept.patch import Function, assigned, replace
 from ..shared.features import Feature
 from ..shared.import_watch import fall_back, when_imported
 from .signatures import has
@@ -80,11 +80,9 @@ class ForeignOptimizers:
         stand_in.state.update({p: state for p, state in optimizer.state.items() if state.keys() - _FASTAI_FLAGS})
 
         def step() -> Any:
-            optimizer.hypers = [own | {"lr": x["lr"]} for own, x in zip(hypers, stand_in.param_groups, strict=False)]
-            try:
+            scaled = [own | {"lr": x["lr"]} for own, x in zip(hypers, stand_in.param_groups, strict=False)]
+            with assigned(optimizer, "hypers", scaled):
                 return original(*args, **kwargs)
-            finally:
-                optimizer.hypers = hypers
 
         return stand_in.step(step)
 

@@ -98,7 +98,11 @@ class Point:
 class Backward(Point):
     """The point of ``backward()``. Its handlers are never compiled, and see no pass while another ``is_running``."""
 
-    is_running = False
+    _passes = 0  # Of all threads, since a device runs nested passes in its own.
+
+    @property
+    def is_running(self) -> bool:
+        return self._passes > 0
 
     def _wrap(self, original: Function) -> Function:
         from ..shared.torch_internals import never_compiled
@@ -111,8 +115,11 @@ class Backward(Point):
 
     def run(self, *args: Any, **kwargs: Any) -> None:
         """Make a backward pass without any further handler."""
-        with assigned(self, "is_running", True):
+        self._passes += 1
+        try:
             self._original(*args, **kwargs)
+        finally:
+            self._passes -= 1
 
 
 class ModuleCall(Point):
@@ -149,7 +156,7 @@ class ModuleCall(Point):
 
 
 class Event(Point):
-    """Something that has happened. Its ``targets``, if it has any, are methods that fire it with their object."""
+    """A point whose handlers only listen. Its ``targets`` are methods that fire it afterward, with their object."""
 
     def fire(self, *args: Any) -> None:
         for handler in self.active:

@@ -38,7 +38,7 @@ def assign_with_aliases(owner: object, name: str, patched: Any) -> None:
     patched.__module__ = owner.__name__  # (for pickle)
     package = sys.modules.get(owner.__name__.rpartition(".")[0])
     for other in (package, builtins, getattr(pathlib, "_normal_accessor", None)):  # (Python 3.10 has the last one)
-        if getattr(other, name, None) is original:
+        if getattr(other, name, None) is original or (other is builtins and name == "open"):
             setattr(other, name, patched)
     for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
         if original in functions:

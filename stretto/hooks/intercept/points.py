@@ -1,13 +1,13 @@
 """What happens in each function of PyTorch and Python that ``stretto join`` patches, and in which order.
 
 Each machine runs the whole script, but computes only a part of each step: a *slice* of each batch, or some of the
-accumulated *micro-batches*. A restarted script first *replays* the steps that the run has made without it.
+accumulated *micro-batches*. A restarted script first *replays* the steps that it has missed, and *skips* most of them.
 
 The handlers of a ``Point`` surround each other, the first one outermost. Each is called as ``handler(proceed, ...)``,
-and ``proceed(...)`` calls the next one, and at last the function itself. Those of an ``Event`` are called in turn.
-A feature that is not in use has no handler. After the first steps, slices use TAKEOVER and LOSS_WEIGHTS, and
-micro-batches use only MICRO_BATCHES. ``Feature`` says where each one's code is. The methods of tensors have one user
-each, and are in ``tensors``.
+and ``proceed(...)`` calls the next one, and at last the function itself. Those of an ``Event`` are called in turn,
+after its function. ``Feature`` says where their code is. RANK, which counts the steps of a training process and
+all-reduces them, is always in use. After two steps, a run with slices drops MICRO_BATCHES, and one with micro-batches
+drops TAKEOVER and LOSS_WEIGHTS. A plain loop gets REPLAY then. The methods of tensors are in ``tensors``.
 """
 
 from ..shared.features import Feature
@@ -19,33 +19,34 @@ BATCH = Event(order=[Feature.LOSS_WEIGHTS, Feature.TAKEOVER, Feature.REPLAY])
 MODULE_CALL = ModuleCall(
     "torch.nn:Module.__call__",  # Not for the layers inside a model.
     order=[
-        Feature.REPLAY,  # In a replayed step, returns placeholders instead of proceeding.
+        Feature.REPLAY,  # In a skipped step, returns placeholders instead of proceeding.
         Feature.TAKEOVER,  # In a few steps, records the call, to repeat it on the whole batch if a slice is lost.
         Feature.MICRO_BATCHES,  # For another machine's micro-batch, returns placeholders that it can compute later.
     ],
 )
 BACKWARD = Backward(
-    "torch.autograd:backward",  # What loss.backward() calls. A nested pass, as of checkpointing, has no handlers.
+    "torch.autograd:backward",  # What loss.backward() calls. A pass during another one has no handlers.
     order=[
-        # Proceeds, and then records the loss. In a replayed step it does not proceed: the parameters get old
-        # gradients, which no optimizer applies, and the loss gets its recorded value.
+        # Proceeds, and then records the script's loss, or in a replay gives it the recorded value. A skipped step does
+        # not proceed: its pass ends at the placeholders, and .grad gets an earlier value, which is never applied.
         Feature.REPLAY,
         # Ends the recording of the forward pass, if there is one, and proceeds.
         Feature.TAKEOVER,
         # Proceeds only for this machine's micro-batches, and keeps RANK from all-reducing. It all-reduces the sum
-        # itself: after the step's last micro-batch, or earlier if the script reads a gradient or steps.
+        # itself: after the step's last micro-batch, or earlier if the script reads a gradient or steps. All machines
+        # proceed with a pass that has further arguments, such as retain_graph.
         Feature.MICRO_BATCHES,
         # Reads from the graph how many samples or tokens the loss is a mean over, which gives this slice its weight,
         # and proceeds. In a few steps, it first tests that the loss treats each sample on its own.
         Feature.LOSS_WEIGHTS,
-        # Scales the loss by this machine's part of the step, and proceeds to PyTorch, while a thread may send finished
+        # Proceeds to PyTorch with the loss times this machine's part of the step, while a thread may send finished
         # gradients. Then it waits for the all-reduce, which leaves the gradients of all machines in .grad. If a slice
         # is missing, TAKEOVER computes the whole batch there. Under a framework, its adapter all-reduces instead,
         # and machines that only average their weights make no all-reduce.
         Feature.RANK,
     ],
 )
-# REPLAY skips these in a replayed step. MICRO_BATCHES first all-reduces its sum. RANK notes the unscaled loss, checks
+# REPLAY skips these in a skipped step. MICRO_BATCHES first all-reduces its sum. RANK notes the unscaled loss, checks
 # what is clipped, and counts a step that the scaler skips.
 SCALE = Point("torch.amp:GradScaler.scale", order=[Feature.REPLAY, Feature.RANK])
 SHARDED_SCALE = Point("torch.distributed.fsdp.sharded_grad_scaler:ShardedGradScaler.scale", order=[Feature.RANK])
@@ -68,7 +69,10 @@ STEP_END = Event(
         Feature.DIVISION,
     ]
 )
+AFTER_UPDATE = Event(order=[Feature.REPLAY])
 BEFORE_FIRST_SYNC = Event(order=[Feature.MICRO_BATCHES])
+AFTER_SYNC = Event(order=[Feature.REPLAY])  # Also after an update that needed no sync point.
+EPOCH_END = Event(order=[Feature.REPLAY])
 ZERO_GRAD = Event("torch.optim:Optimizer.zero_grad", "torch.nn:Module.zero_grad", order=[Feature.RANK])
 
 # Modules, optimizers and schedulers
@@ -91,7 +95,7 @@ PLATEAU_STEP = Point(f"{_LR}:ReduceLROnPlateau.step", order=[Feature.SCHEDULES])
 SCHEDULER_STEP = Point(f"{_LR}:LRScheduler.step", order=[Feature.FRAMEWORKS])
 OWN_SCHEDULER_STEP = Point(order=[Feature.SCHEDULES])  # Of the classes that the script uses.
 
-# Loaders. DATA divides them, and REPLAY leaves the batches of replayed steps unloaded.
+# Loaders. DATA divides them, and REPLAY leaves the batches of skipped steps unloaded.
 
 _LOADER = "torch.utils.data:DataLoader"
 _STATEFUL = "torchdata.stateful_dataloader:StatefulDataLoader"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from threading import get_ident
 from typing import Any, Final
 
@@ -16,7 +16,7 @@ from ..data.passes import Pass
 from ..data.rank_data import RankData
 from ..data.slices import LossVerdict
 from ..intercept import points
-from ..intercept.patch import Function
+from ..intercept.patch import Function, assigned
 from ..shared.features import Feature
 from ..shared.shortcuts import LOSS_TEST
 from ..shared.torch_internals import count_ranks, has_compiled_functions, without_modes
@@ -108,17 +108,12 @@ class LossCheck:
     def has_sums(self) -> bool:
         return self._findings.has_sums
 
-    @contextmanager
-    def paused(self) -> Iterator[None]:
+    def paused(self) -> AbstractContextManager[None]:
         """Inside, the script computes nothing. A test that is due goes on afterward."""
-        self._is_paused = True
         self._shortcuts.end(LOSS_TEST)
         self._watcher.trace = None
         self._watcher.update()
-        try:
-            yield
-        finally:
-            self._is_paused = False
+        return assigned(self, "_is_paused", True)
 
     def after_fork(self) -> None:
         self._watcher.trace = None

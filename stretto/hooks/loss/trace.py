@@ -45,7 +45,7 @@ class Mark:
 
 
 class View(NamedTuple):
-    """A batch of so many ``rows`` with this ``shape`` each has got a new shape, which begins with ``length``."""
+    """A reshaping of so many ``rows`` with this ``shape`` each, to a shape that begins with ``length``."""
 
     shape: tuple[int, ...]
     length: int

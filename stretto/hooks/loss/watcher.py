@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
+from ..intercept.patch import assigned
 from ..intercept.tensors import enter_dispatch_mode, force_eager
 from ..shared.torch_internals import TorchDispatchMode, innermost_dispatch_mode, without_modes
 from ..shared.unrecorded import unrecorded
@@ -27,13 +27,8 @@ class Watcher(TorchDispatchMode):
     def is_watching(self) -> bool:
         return self._entered is not None
 
-    @contextmanager
-    def paused(self) -> Iterator[None]:
-        self._is_paused = True
-        try:
-            yield
-        finally:
-            self._is_paused = False
+    def paused(self) -> AbstractContextManager[None]:
+        return assigned(self, "_is_paused", True)
 
     def update(self) -> None:
         """Begin or end watching, as ``trace`` demands. Inside another mode that must wait, since modes are a stack."""

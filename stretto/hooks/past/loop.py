@@ -81,6 +81,9 @@ class LoopPast(Past):
         """Set the handlers of the set-up. The others wait until no framework is seen to run the loop."""
         self._rank.past = self
         os.register_at_fork(after_in_child=self._after_fork)
+        points.AFTER_UPDATE.set(Feature.REPLAY, self._after_update)
+        points.AFTER_SYNC.set(Feature.REPLAY, self._after_sync)
+        points.EPOCH_END.set(Feature.REPLAY, self._on_epoch_end)
         self._batches.install()
         if self._rank.leader.is_restarted:
             self._output.watch_logs()
@@ -122,11 +125,11 @@ class LoopPast(Past):
 
     # The script's events
 
-    def before_update_ends(self) -> None:
+    def _after_update(self) -> None:
         if not self._is_in_lockstep or self._find_position() != self._position:
             self._end_interval()
 
-    def after_update(self) -> None:
+    def _after_sync(self) -> None:
         if self._rank.own_state.is_incomplete and self._has_replayed:
             self._verdict.fail()
         if not self._is_in_lockstep:
@@ -135,7 +138,7 @@ class LoopPast(Past):
         elif self._mode.thread is None:
             self._begin_step()
 
-    def on_epoch_end(self) -> None:
+    def _on_epoch_end(self) -> None:
         if not self._is_in_lockstep and self._is_followed:
             self._end_interval()
             self._position = self._data.place.epoch

@@ -30,7 +30,7 @@ class _Log(io.TextIOWrapper):
 
 
 class RepeatedOutput:
-    """The terminal and the logs. A log gets the lines of the steps that the run has made since its last change."""
+    """A filter on what a replay prints and logs. A log gets only the lines of the steps since its last change."""
 
     def __init__(self, mode: Mode) -> None:
         self._mode = mode

@@ -29,7 +29,7 @@ _PLAIN: Final = (Tensor, nn.Parameter, StandIn, Tracked)
 
 
 class Reads:
-    """The replacements of these methods. ``is_weight`` tells whether a tensor has the memory of a trained one."""
+    """The handlers of ``item()`` and its kin. ``is_weight`` tells whether a tensor has the memory of a trained one."""
 
     def __init__(
         self, mode: Mode, recorder: Recorder, replay: Replay, verdict: Verdict, is_weight: Callable[[Tensor], bool]

@@ -26,7 +26,7 @@ _NUMBER_BYTES: Final = 8
 
 
 class SavedModels:
-    """The digest that each such file should have. ``wait_for_files`` waits for those that the machine is fetching."""
+    """The digests that a replay's saves should have. ``wait_for_files`` waits for those that are being fetched."""
 
     def __init__(
         self, mode: Mode, recorder: Recorder, replay: Replay, verdict: Verdict, wait_for_files: Callable[[], None]

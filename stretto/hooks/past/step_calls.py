@@ -27,7 +27,7 @@ from .stand_ins import mark, unmark
 
 
 class StepCalls:
-    """The replay's handlers of these functions."""
+    """The replay's handlers of module calls, ``backward()``, clipping and the ``GradScaler``."""
 
     def __init__(self, mode: Mode, rank: Rank, recorder: Recorder, reads: Reads, skipping: Skipping) -> None:
         self._mode = mode

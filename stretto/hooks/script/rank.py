@@ -273,7 +273,7 @@ class Rank:
             has_closure = any(map(callable, (*args[1:], *kwargs.values())))
             if has_closure:  # (its forward pass comes too late for the survey of the modules)
                 self._modules.uses.give_up()
-            self._modules.uses.stop_watching()
+            self._modules.uses.calls.stop()
             if self._model is None:
                 self._before_early_step(optimizer, has_closure=has_closure)
         if self._model is None:
@@ -378,10 +378,10 @@ class Rank:
         for scheduler in self.plateaus:
             self._schedule_states.add_scheduler(scheduler, is_new=False)
         self.own_state.after_step(is_repeating=self._data.is_repeating)
-        self.past.before_update_ends()
+        points.AFTER_UPDATE.fire()
         if controller.syncs.is_due:
             self._sync(self._model)
-        self.past.after_update()
+        points.AFTER_SYNC.fire()
         # Between all-reduces, a round compares all weights, and has no outer step that an edit could mislead.
         if controller.counter.is_step_complete and not (
             controller.all_reduce.is_enabled or controller.orders.is_fast_forwarding
@@ -464,7 +464,7 @@ class Rank:
     def on_epoch_end(self) -> None:
         if not self._controller.syncs.awaits_last_step(self._epoch):
             self.before_save()
-        self.past.on_epoch_end()
+        points.EPOCH_END.fire()
 
     def _on_zero_grad(self, _: object) -> None:
         """A library that skips the step that ``--steps`` names only drops the gradients."""

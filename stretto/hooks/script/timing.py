@@ -23,7 +23,7 @@ _UNUSUAL: Final = 3
 
 
 class WorkClock:
-    """Stands still while the rank waits for other machines.
+    """A clock that stands still while the rank waits for other machines.
 
     Attributes:
         spared: the seconds that it would have needed for what other machines have evaluated.
@@ -74,7 +74,7 @@ class _Batch(NamedTuple):
 
 
 class MicroBatchTimer:
-    """Finds out which part of a warm step the machines divide. A device may lag behind its script.
+    """A timer of the part of a warm step that the machines divide. A device may lag behind its script.
 
     Work may go on in the background while the rank waits for other machines, and the clock misses that work. So a
     micro-batch with such a wait counts as much as the others of its step.
@@ -152,7 +152,7 @@ class MicroBatchTimer:
 
 
 class IntervalTimer:
-    """Times the steps between two sync points. :class:`~..messages.rounds.Arrival` explains the three times."""
+    """A timer of the steps between two sync points. :class:`~..messages.rounds.Arrival` explains its times."""
 
     def __init__(self, clock: WorkClock) -> None:
         self._clock = clock

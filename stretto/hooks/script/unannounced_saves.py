@@ -17,7 +17,7 @@ from torch import Tensor
 
 from ..data.random_streams import is_main_thread
 from ..intercept import points
-from ..intercept.patch import Function
+from ..intercept.patch import Function, assigned
 from ..shared.features import Feature
 from ..shared.torch_internals import local_tensor
 from ..shared.unrecorded import unrecorded
@@ -80,11 +80,8 @@ class UnannouncedSaves:
         if not (controller.syncs.is_due_before_save and controller.counter.is_step_complete):
             return
         if self._has_weights(count, sample) and self._are_all_machines_here():
-            self.is_syncing = True
-            try:
+            with assigned(self, "is_syncing", True):
                 self._sync()
-            finally:
-                self.is_syncing = False
 
     def _are_all_machines_here(self) -> bool:
         here = self._leader.gather(f"save after step {self._controller.counter.global_step}", "here")

@@ -1,4 +1,4 @@
-"""Patches a library when the script imports it, so that Stretto need not import it."""
+"""Patches a library when the script imports it, so that Stretto need not import it. It runs in any Python."""
 
 from __future__ import annotations
 
@@ -19,17 +19,21 @@ def when_imported(name: str, callback: Callable[[ModuleType], None]) -> None:
 
 
 class _Watcher:
-    """Lets the other finders find one module, and calls a function when it is loaded."""
+    """A finder that lets the others find one module, and calls a function when it is loaded."""
 
     def __init__(self, name: str, callback: Callable[[ModuleType], None]) -> None:
         self._name = name
         self._callback = callback
+        self._is_searching = False
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        if name != self._name:
+        if name != self._name or self._is_searching:
             return None
-        sys.meta_path.remove(self)
-        spec: Any = find_spec(name)
+        self._is_searching = True
+        try:
+            spec: Any = find_spec(name)
+        finally:
+            self._is_searching = False
         if spec is None:
             return None
         self._loader = spec.loader
@@ -43,6 +47,8 @@ class _Watcher:
     def exec_module(self, module: Any) -> None:
         module.__loader__ = module.__spec__.loader = self._loader
         self._loader.exec_module(module)
+        if self in sys.meta_path:  # (not earlier: a library may look for a module without importing it)
+            sys.meta_path.remove(self)
         self._callback(module)
 
 

@@ -103,8 +103,6 @@ class Recording(TorchFunctionMode):
 
 
 def _read_effects(call: Call) -> object:
-    if call.module is None:
-        return None
     with without_modes():
         return read_effects(call)
 

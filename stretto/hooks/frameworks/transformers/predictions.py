@@ -15,7 +15,7 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
-from ...calls.effects import summarize
+from ...calls.effects import CONTAINERS, summarize
 from ...encoding import Message
 from ...intercept.patch import assigned
 from ...shared.optional_numpy import np
@@ -113,7 +113,7 @@ class Predictor:
             f"{label}.{name}": summary
             for label, attributes in owners.items()
             for name, value in attributes.items()
-            if (summary := summarize(value, _describe, _read_own))
+            if (summary := summarize(value, _describe, _list_parts))
         }
 
 
@@ -158,7 +158,9 @@ def _describe(value: object, numel: int) -> Iterator[object]:
         yield crc32(value.flat[:numel].tobytes())
 
 
-def _read_own(value: object) -> Collection[object]:
+def _list_parts(value: object) -> Collection[object]:
+    if isinstance(value, CONTAINERS):
+        return value.values() if isinstance(value, dict) else value
     return () if is_from_library(type(value)) else _read_attributes(value).values()
 
 

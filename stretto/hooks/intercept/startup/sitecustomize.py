@@ -20,6 +20,7 @@ _IMPORTERS = (
     "transformers.trainer",
     "fastai.data.load",
     "fastai.optimizer",
+    "safetensors.torch",
     "torchdata.stateful_dataloader",
 )
 """The hooks patch these modules. If one of them were the first to import torch, the hooks would find it half loaded."""
@@ -54,34 +55,14 @@ def _refuse_optimizers(reason: str) -> None:
     sys.modules["torch"].optim.Optimizer.__init__ = lambda *_, **__: sys.exit(f"stretto: {reason}")
 
 
-class _AfterTorch:
-    """A finder that lets the other finders find torch, and installs the hooks when torch is imported."""
-
-    def __init__(self) -> None:
-        self._is_searching = False
+class _TorchFirst:
+    """A finder that imports torch before any of the ``_IMPORTERS``."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> importlib.machinery.ModuleSpec | None:
-        if name in _IMPORTERS and "torch" not in sys.modules:
-            importlib.import_module("torch")
-            return importlib.util.find_spec(name)
-        if name != "torch" or self._is_searching:
+        if name not in _IMPORTERS or "torch" in sys.modules:
             return None
-        self._is_searching = True
-        try:
-            spec = importlib.util.find_spec(name)
-        finally:
-            self._is_searching = False
-        if spec is None or spec.loader is None:
-            return spec
-        execute = spec.loader.exec_module
-
-        def execute_and_install(module: object) -> None:
-            execute(module)  # type: ignore[arg-type]
-            sys.meta_path.remove(self)  # (not earlier: libraries look for torch without importing it)
-            _install_hooks()
-
-        spec.loader.exec_module = execute_and_install  # type: ignore[method-assign]
-        return spec
+        importlib.import_module("torch")
+        return importlib.util.find_spec(name)
 
 
 def _run_hidden_module() -> None:
@@ -99,8 +80,6 @@ if __name__ == "sitecustomize":
         _add_package()
         if sys.version_info >= _OLDEST["Python"]:
             importlib.import_module(f"{_PACKAGE}.files.guard").guard_from_start(os.environ["STRETTO_JOIN"])
-        if "torch" in sys.modules:
-            _install_hooks()
-        else:
-            sys.meta_path.insert(0, _AfterTorch())
+        sys.meta_path.insert(0, _TorchFirst())
+        importlib.import_module(f"{_PACKAGE}.shared.import_watch").when_imported("torch", lambda _: _install_hooks())
     _run_hidden_module()

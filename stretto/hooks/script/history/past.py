@@ -28,15 +28,6 @@ class Past:
         """Return the backward passes that a replaying script should make in this step."""
         return 0
 
-    def before_update_ends(self) -> None:
-        """Call it after an optimizer's step, before any sync point."""
-
-    def after_update(self) -> None:
-        """Call it after that sync point."""
-
-    def on_epoch_end(self) -> None:
-        """Call it after the sync point that ends an epoch."""
-
     def syncing(self) -> AbstractContextManager[None]:
         """Surround each sync point with it."""
         return nullcontext()

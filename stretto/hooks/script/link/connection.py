@@ -45,7 +45,7 @@ _GONE: Final = "stretto: this training ends, because its `stretto join` has ende
 
 
 class MachineConnection:
-    """The rank ends with the machine process. Nothing else would end it: torchrun gives each rank its own session."""
+    """A rank's socket and shared memory. They end it with its machine process, since torchrun would not."""
 
     def __init__(self, address: str, on_news: Callable[[Briefing | TrainingHistory], None] = lambda _: None) -> None:
         self._on_news = on_news

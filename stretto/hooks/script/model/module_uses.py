@@ -38,7 +38,7 @@ class ModuleUses:
 
     def __init__(self) -> None:
         self._used = WeakValueDictionary[int, nn.Module]()
-        self._calls = ForwardWatch(self.add)
+        self.calls = ForwardWatch(self.add)
         self._misses_calls = False
         self._has_compiled_model = False
         self._follows_compiler = False
@@ -62,7 +62,7 @@ class ModuleUses:
             self._follows_compiler = True
             before_each_compilation(self.give_up)
         if not self._misses_calls:
-            self._calls.start()
+            self.calls.start()
         if self._has_compiled_model or has_compiled():
             self.give_up()
 
@@ -73,8 +73,5 @@ class ModuleUses:
 
     def give_up(self) -> None:
         """Count all modules as called, if the calls are being watched."""
-        self._misses_calls |= self._calls.hook is not None
-        self.stop_watching()
-
-    def stop_watching(self) -> None:
-        self._calls.stop()
+        self._misses_calls |= self.calls.hook is not None
+        self.calls.stop()

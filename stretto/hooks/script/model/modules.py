@@ -68,7 +68,7 @@ class Contents:
 
 
 class Modules:
-    """Iterates over the contents of the living modules that it has surveyed, in the order of their creation.
+    """The contents of the living modules that it has surveyed, in the order of their creation.
 
     Attributes:
         uses: tells which models belong to the training.
