@@ -466,6 +466,25 @@ VECTORIZED int read_pieces(const Piece *piece, int64_t n, uint8_t *raw, int64_t 
     return 1;
 }
 
+/* Like read_pieces(), for the sum of `count` exact buckets, which are added in their order. It needs two or more. */
+VECTORIZED int sum_pieces(const Piece *piece, int64_t n, const float *const *buckets, int64_t count, float factor) {
+    enum { CACHED = 2048 };
+    int64_t start = 0;
+    for (const Piece *end = piece + n; piece < end; start += count_elements(piece), piece++) {
+        for (int64_t at = 0; piece->values && at < count_elements(piece); at += CACHED) {
+            int64_t size = smaller(CACHED, count_elements(piece) - at);
+            float *out = piece->values + at;
+            const float *total = buckets[0] + start + at;
+            for (int64_t k = 1; k < count; k++, total = out) {
+                const float *restrict next = buckets[k] + start + at;
+                float scale = k + 1 < count ? 1 : factor;
+                for (int64_t i = 0; i < size; i++) out[i] = (total[i] + next[i]) * scale;
+            }
+        }
+    }
+    return 1;
+}
+
 /* Returns a checksum of a bucket's values, and adds their squares to `squares`. */
 VECTORIZED int measure_pieces(const Piece *piece, int64_t n, double *squares) {
     int hash = 0;

@@ -7,7 +7,7 @@ from torch import nn
 
 from stretto.collectives.tile_sum import add_payloads
 from stretto.core import native
-from stretto.hooks.messages.gradients import WriteGradients
+from stretto.hooks.messages.gradients import ReadGradients, WriteGradients
 
 ALL_BITS = pytest.mark.parametrize(("bits", "error"), [(32, 1e-6), (8, 0.02), (4, 0.25)])
 
@@ -88,3 +88,16 @@ def test_the_checksums_of_an_early_send_show_a_later_change_of_one_element(chang
         parameters[changed].grad.data.view(-1)[-1].neg_()
     final = Payload(parameters, 4, compiled=compiled).tiled.checksum_buckets(range(early.buckets))
     assert (final == sent) == (changed is None)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("machines", "compiled"), [(2, True), (3, True), (3, False)])
+def test_a_sum_in_memory_has_the_bits_of_one_over_the_network(machines, compiled):
+    own, expected, *others = (make_parameters(seed, torch.float32) for seed in (0, *range(machines)))
+    own[3].grad = None
+    payload, sent = Payload(own, 32, compiled=compiled), Payload(expected, 32)
+    summands = [payload.write(0.3), *(Payload(other, 32).write(0.3) for other in others)]
+    payload.tiled.read(payload.memory, ReadGradients(0, payload.precision, 1.1), summands)
+    add_payloads(summands, sent.whole, sent.memory)
+    sent.read(1.1)
+    assert all(p.grad.equal(q.grad) for p, q in zip(own, expected, strict=True))

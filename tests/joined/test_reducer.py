@@ -26,14 +26,14 @@ SENT = {"overlap": Overlap(0.0, 0.0)}
 class Machines:
     """Their link carries 100 Mbit/s. ``bits``: those of each sum of gradients."""
 
-    def __init__(self, strategy=None):
+    def __init__(self, strategy=None, is_in_memory=False):
         self.state = RunState(round=1)
         self.bits = []
         self._now = 0.0
         self._step = 0
         host = Mock(now=lambda: self._now)
         self._group = Mock(gather=lambda own: {0: own})
-        gradients = Mock(all_reduce=self._sum)
+        gradients = Mock(all_reduce=self._sum, is_in_memory=is_in_memory)
         options = Options(strategy=strategy)
         link = LinkMonitor(host, self._group, gradients, lambda: options)
         self._reducer = GradientReducer(host, self._group, gradients, lambda: options, link, Mock())
@@ -132,3 +132,11 @@ def test_a_whole_batch_changes_nothing_for_the_machines_that_slice_another_one()
     assert machines.state.all_reduce.deviation is None
     machines.step(*groups[:3], groups[3] | {"is_whole": True})
     assert machines.state.all_reduce.deviation.cause is Cause.MISMATCHED_MICRO_BATCHES
+
+
+@pytest.mark.parametrize(("strategy", "bits"), [(None, 32), ("allreduce(codec=scaled_int8)", 8)])
+def test_copies_that_sum_in_memory_round_only_if_the_user_asks(strategy, bits):
+    machines = Machines(strategy, is_in_memory=True)
+    for _ in range(20):
+        machines.step({}, {})
+    assert set(machines.bits) == {bits}

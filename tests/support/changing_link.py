@@ -8,6 +8,7 @@ import sys
 
 from stretto.cli import main
 from stretto.joined import launcher
+from stretto.joined.machine.host_gradients import HostGradients
 from stretto.joined.protocol import events
 from stretto.joined.protocol.run_state import Cadence
 from stretto.joined.protocol.sync import cadence, choosing, link_monitor
@@ -20,6 +21,7 @@ def fail_and_recover(patch=setattr, rounds=CADENCES[0]):
     """A machine process then rounds from its second all-reduce on, makes local steps after its fourth, and returns."""
     choices = iter([8, 4, choosing.LOCAL_STEPS])
     patch(link_monitor, "_review_bits", lambda *_: next(choices, 4))
+    patch(HostGradients, "is_in_memory", False)
     patch(choosing, "can_return", lambda *_: True)
     patch(
         cadence, "choose", lambda *_, fragments, **__: Cadence(rounds.interval) if fragments % rounds.parts else rounds

@@ -99,11 +99,15 @@ class WriteGradients(Message):
 
 @dataclass(frozen=True)
 class ReadGradients(Message):
-    """Overwrite the gradients with the buckets at this offset, times a factor."""
+    """Overwrite the gradients with the buckets at this offset, times a factor.
+
+    If there are ``summands``, take the sum of their exact buckets instead. Each is the path of a memory, and an offset.
+    """
 
     offset: int
     precision: Precision
     factor: float
+    summands: tuple[tuple[str, int], ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -13,6 +13,7 @@ from stretto.joined.machine.disk import ThisDisk
 from stretto.joined.machine.disk_tensors import DiskTensors
 from stretto.joined.machine.gradients import GradientBuffer
 from stretto.joined.machine.host import ThisHost
+from stretto.joined.machine.host_gradients import HostGradients
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.model import Model
 from stretto.joined.protocol.machine import Machine
@@ -33,6 +34,8 @@ def make_machine(connection: Connection, launch: Launch, gpu: torch.device | Non
     model = Model(connection.make_collectives(), connection.make_weight_exchange(gpu), memory, host, config, on_disk)
     group = connection.make_collectives()
     disk = ThisDisk(launch, host, group, model, memory, on_disk)
-    machine = Machine(host, group, GradientBuffer(group, memory), model, disk)
+    network = GradientBuffer(group, memory)
+    gradients = network if launch.gpus is None else HostGradients(connection.make_collectives(), memory, network)
+    machine = Machine(host, group, gradients, model, disk)
     machine.enter()
     return machine, disk

@@ -32,7 +32,9 @@ class GradientBuffer:
     def __init__(self, collectives: Collectives, memory: SharedMemory) -> None:
         self._collectives = collectives
         self._memory = memory
+        self.is_in_memory = False
         self._start = 0
+        self._planned: tuple[object, list[int], list[_Stage]] = None, [], []
         self._mapped = torch.empty(0, dtype=torch.uint8)
 
     def all_reduce(
@@ -42,9 +44,8 @@ class GradientBuffer:
 
         Returns None on all machines if the sum lacks any of them, because it or its script has failed meanwhile.
         """
-        buckets = [list(lay_out(own, precision)) for own in tiles]
-        offsets = self._reserve([own[-1].stop if own else 0 for own in buckets])
-        for stages in _group(self._plan(buckets, offsets)):
+        offsets, planned = self._find_stages(tiles, precision)
+        for stages in _group(planned):
             count = sum(len(stage.buckets) for stage in stages)
             whole = self._collectives.sum_buckets(
                 _write(script, stages), count, lambda: not script or bool(script.gradients)
@@ -52,6 +53,25 @@ class GradientBuffer:
             if whole != machines:
                 return None
         return offsets
+
+    def write(self, script: Script, tiles: Sequence[TileLayout], precision: Precision) -> list[int]:
+        """Let the ranks write their gradients without summing them, and return where they are."""
+        offsets, stages = self._find_stages(tiles, precision)
+        for stage in stages:
+            script.write_gradients(stage.orders)
+        return offsets
+
+    def hand_out(self, script: Script, offsets: Sequence[int], precision: Precision, factor: float) -> None:
+        """Give the ranks the latest sum, times ``factor``."""
+        script.read_gradients(offsets, precision, factor)
+
+    def _find_stages(self, tiles: Sequence[TileLayout], precision: Precision) -> tuple[list[int], list[_Stage]]:
+        """Most steps have those of the step before."""
+        if self._planned[0] != (tiles, precision):
+            buckets = [list(lay_out(own, precision)) for own in tiles]
+            offsets = self._reserve([own[-1].stop if own else 0 for own in buckets])
+            self._planned = (tiles, precision), offsets, self._plan(buckets, offsets)
+        return self._planned[1:]
 
     def note_link(self, delay: float, rate: float) -> None:
         self._collectives.note_link(delay, rate)

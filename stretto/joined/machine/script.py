@@ -48,7 +48,7 @@ from stretto.joined.machine.state_holders import StateHolders, find_replicas
 from stretto.joined.protocol import frozen
 from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.layout import Slot, find_slots, optimizer_of
-from stretto.joined.protocol.ports import Block
+from stretto.joined.protocol.ports import Block, Summands
 from stretto.joined.protocol.retries import list_shortcuts
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.script_settings import settings_for
@@ -438,10 +438,16 @@ class RunningScript:
         if self._ranks.gradients:
             self._order(orders)
 
-    def read_gradients(self, offsets: Sequence[int], precision: Precision, factor: float) -> None:
+    def read_gradients(
+        self, offsets: Sequence[int], precision: Precision, factor: float, summands: Summands = ()
+    ) -> None:
         """If there is only one offset, all ranks read from there."""
-        ranks = range(len(self._ranks.gradients or ()))
-        self._order({rank: ReadGradients(offsets[rank % len(offsets)], precision, factor) for rank in ranks})
+        orders = {}
+        for rank in range(len(self._ranks.gradients or ())):
+            number = rank % len(offsets)
+            places = tuple((path, starts[number]) for path, starts in summands)
+            orders[rank] = ReadGradients(offsets[number], precision, factor, places)
+        self._order(orders)
 
     def proceed(self, order: Proceed) -> None:
         self._life.on_release(self._memory.steps)

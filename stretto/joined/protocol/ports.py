@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, TypeAlias
 
 from stretto.core.user_messages import UserMessage
 from stretto.hooks.messages.gradients import Gradients, Proceed, WriteGradients
@@ -58,6 +58,10 @@ class Exchange(NamedTuple):
     written: Mapping[int, frozenset[str]] = {}
 
 
+Summands: TypeAlias = Sequence[tuple[str, Sequence[int]]]
+"""For each machine on this host, the path of its memory, and where the gradients of its ranks are in it."""
+
+
 class Script(Protocol):
     """The script of this machine. See :class:`stretto.joined.machine.script.RunningScript`."""
 
@@ -92,7 +96,9 @@ class Script(Protocol):
     @property
     def gradients(self) -> Gradients | None: ...
     def write_gradients(self, orders: Mapping[int, WriteGradients]) -> None: ...
-    def read_gradients(self, offsets: Sequence[int], precision: Precision, factor: float) -> None: ...
+    def read_gradients(
+        self, offsets: Sequence[int], precision: Precision, factor: float, summands: Summands = ()
+    ) -> None: ...
     def proceed(self, order: Proceed) -> None: ...
     @property
     def question(self) -> Question | None: ...
@@ -147,9 +153,13 @@ class Updates(Protocol):
 class GradientBuffer(Protocol):
     """Sums the gradients of all machines. See :class:`stretto.joined.machine.gradients.GradientBuffer`."""
 
+    is_in_memory: bool
+    """Whether exact gradients need no link, so that rounding them would save nothing."""
+
     def all_reduce(
         self, script: Script | None, tiles: Sequence[TileLayout], precision: Precision, machines: int
     ) -> list[int] | None: ...
+    def hand_out(self, script: Script, offsets: Sequence[int], precision: Precision, factor: float) -> None: ...
     def note_link(self, delay: float, rate: float) -> None: ...
 
 

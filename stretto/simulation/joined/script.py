@@ -21,7 +21,7 @@ from stretto.hooks.shared.tiles import Precision, lay_out
 from stretto.joined.machine.life_cycle import LifeCycle
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.layout import Slot
-from stretto.joined.protocol.ports import Block
+from stretto.joined.protocol.ports import Block, Summands
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.status import Report, State
 from stretto.simulation.joined.command import ToyCommand
@@ -236,7 +236,10 @@ class ToyScript:
         TileCodec(order.precision, native.library()).encode(cells.repeat_interleave(tiles.columns), tiles, raw)
         self._copy([(raw.numpy(), order.offset + bucket.start)], writes=True)
 
-    def read_gradients(self, offsets: Sequence[int], precision: Precision, factor: float) -> None:
+    def read_gradients(
+        self, offsets: Sequence[int], precision: Precision, factor: float, summands: Summands = ()
+    ) -> None:
+        assert not summands, "simulated machines share no memory"
         training = self.command.training
         buckets = zip(training.bucket_cells, lay_out(training.tiles, precision), strict=True)
         pairs = [(self.command.gradient[cells], offsets[0] + bucket.start) for cells, bucket in buckets]

@@ -42,18 +42,26 @@ class CompiledBucket:
         self._convert("write_pieces", raw, precision, factor, byref(checksum))
         return checksum.value
 
-    def read(self, raw: Tensor, precision: Precision, factor: float) -> None:
-        self._convert("read_pieces", raw, precision, factor)
+    def read(self, summands: Sequence[Tensor], precision: Precision, factor: float) -> None:
+        if len(summands) == 1:
+            self._convert("read_pieces", summands[0], precision, factor)
+        else:
+            buckets = (c_void_p * len(summands))(*(self._find_address(raw, precision) for raw in summands))
+            self._call("sum_pieces", precision, buckets, c_int64(len(summands)), c_float(factor))
 
     def measure(self) -> tuple[int, float]:
         """Return the checksum and the sum of the squares, which take one pass over the memory together."""
         squares = c_double(0)
         return self._call("measure_pieces", Precision(), byref(squares)), squares.value
 
-    def _convert(self, name: str, raw: Tensor, precision: Precision, factor: float, *more: object) -> None:
+    def _find_address(self, raw: Tensor, precision: Precision) -> c_void_p:
         if raw.nbytes != sum(self._pieces.describe(precision)[-1]):
             raise ValueError(f"{raw.nbytes} bytes do not fit this bucket")
-        if not self._call(name, precision, c_void_p(raw.data_ptr()), c_int64(precision.bits), c_float(factor), *more):
+        return c_void_p(raw.data_ptr())
+
+    def _convert(self, name: str, raw: Tensor, precision: Precision, factor: float, *more: object) -> None:
+        address = self._find_address(raw, precision)
+        if not self._call(name, precision, address, c_int64(precision.bits), c_float(factor), *more):
             raise MemoryError("there is no memory to encode or decode the gradients")
 
     def _call(self, name: str, precision: Precision, *arguments: object) -> int:

@@ -175,7 +175,7 @@ class GradientExchange:
                 tiled.write(memory, order, contribution.weight / scale, has_samples=contribution.fraction > 0)
             else:
                 assert isinstance(order, ReadGradients)
-                tiled.read(memory, order)
+                tiled.read(memory, order, connection.map_summands(order.summands) if order.summands else ())
 
         with torch.no_grad(), self._clock.stopped():
             offer = contribution.to_message(

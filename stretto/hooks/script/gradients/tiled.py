@@ -6,7 +6,7 @@ import math
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from ctypes import CDLL
-from functools import cached_property
+from functools import cached_property, reduce
 from itertools import chain
 from typing import Final
 from zlib import crc32
@@ -196,18 +196,19 @@ class TiledGradients:
 
     # Reading
 
-    def read(self, memory: Tensor, order: ReadGradients) -> None:
+    def read(self, memory: Tensor, order: ReadGradients, summands: Sequence[Tensor] = ()) -> None:
         """A parameter that no machine has used keeps no gradient, so that the optimizer leaves it alone."""
-        payload = memory[order.offset :]
+        payloads = summands or [memory[order.offset :]]
         codec = TileCodec(order.precision, self._kernels)
-        flags = self._view_flags(payload, codec).tolist()
+        flags = reduce(torch.add, (self._view_flags(payload, codec) for payload in payloads)).tolist()
         targets = [None, *(_make_room(p, *kinds) for p, kinds in zip(self.parameters, flags, strict=True))]
         for number, bucket in enumerate(self._layout.buckets(order.precision)):
             pieces = self._layout.pieces[number]
-            raw = payload[bucket.start : bucket.stop]
+            parts = [payload[bucket.start : bucket.stop] for payload in payloads]
             if not order.precision.is_double and (compiled := self._compile(pieces, targets.__getitem__)) is not None:
-                compiled.read(raw, order.precision, order.factor)
+                compiled.read(parts, order.precision, order.factor)
                 continue
+            raw = reduce(torch.add, (x.view(codec.dtype) for x in parts)).view(torch.uint8) if summands else parts[0]
             if (device := self._find_device(pieces)) == _CPU:
                 for piece, encoded in _split(raw, order.precision, pieces):
                     _decode(codec, encoded, piece.tiles, [piece], targets, order.factor)

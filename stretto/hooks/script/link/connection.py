@@ -8,7 +8,7 @@ import os
 import signal
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from multiprocessing.connection import Connection
 from typing import Any, Final, TypeAlias
 
@@ -61,6 +61,7 @@ class MachineConnection:
         end_with_pipe(lifeline)
         self._header = memoryview(mmap.mmap(self._memory_file, HEADER_BYTES)).cast("q")
         self._memory = torch.empty(0, dtype=torch.uint8, device="cpu")
+        self._summands: dict[tuple[int, int], Tensor] = {}  # By the inode and the size of their memory.
         self.rank: int = dist.get_rank() if has_process_group() else 0
         self.ranks: int = count_ranks()
         self._is_waiting = False
@@ -176,6 +177,18 @@ class MachineConnection:
         if size != len(self._memory):
             self._memory = torch.frombuffer(mmap.mmap(self._memory_file, size), dtype=torch.uint8)
         return self._memory
+
+    def map_summands(self, places: Sequence[tuple[str, int]]) -> list[Tensor]:
+        """Return the memories of the machines on this host, each from its offset on. Those of lost ones are freed."""
+        known = self._summands
+        self._summands = {}
+        for path, _ in places:
+            found = os.stat(path)
+            if (key := (found.st_ino, found.st_size)) not in known:
+                with open(path, "r+b") as file:
+                    known[key] = torch.frombuffer(mmap.mmap(file.fileno(), found.st_size), dtype=torch.uint8)
+            self._summands[key] = known[key]
+        return [x[offset:] for x, (_, offset) in zip(self._summands.values(), places, strict=True)]
 
     def hang_up(self) -> None:
         """End the connection for good, while another thread follows orders."""

@@ -88,7 +88,7 @@ def least_bits(turns: int, *, orthogonalizes: bool) -> int:
 
 def limit_rounding(sizes: Mapping[int, int], least: int) -> dict[int, int]:
     """Return sizes by which fewer than the ``least`` bits save nothing."""
-    return {**sizes, LEAST_BITS: sizes[least]}
+    return {bits: sizes[max(bits, least)] for bits in sizes}
 
 
 def choose(costs: AllReduceCosts, computing: float, margin: float = 1.0) -> int:

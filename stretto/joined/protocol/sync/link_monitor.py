@@ -92,6 +92,8 @@ class LinkMonitor:
         return apply(state, _choose(max(bits, self._find_least_bits(offers, turns)), costs))
 
     def _find_least_bits(self, offers: Offers, turns: int) -> int:
+        if self._gradients.is_in_memory and self._options().gradient_bits in (None, EXACT):
+            return EXACT
         orthogonalizes = any(offer.orthogonalizes for offer in offers.values())
         return choosing.least_bits(turns, orthogonalizes=orthogonalizes and self._options().gradient_bits is None)
 

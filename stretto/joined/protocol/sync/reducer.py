@@ -171,7 +171,7 @@ class GradientReducer:
         if (offsets := early or self._sum(state, machines, offers, script)) is None:
             return False
         if script is not None:
-            script.read_gradients(offsets, _find_precision(state, offers), factor)
+            self._gradients.hand_out(script, offsets, _find_precision(state, offers), factor)
         if script is not None and not state.all_reduce.obstacle:
             own = offers.get(script.machine) if early else None
             before = (own and own.overlap) or Overlap(0.0, 0.0)

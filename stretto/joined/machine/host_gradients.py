@@ -1,0 +1,96 @@
+"""Sums the exact gradients of the copies of ``--local`` without sending them.
+
+Each rank writes its gradients into its machine's shared memory. Once all have, each rank adds up the memories of all
+machines, in the same order, straight into its ``.grad``.
+
+No barrier follows. A machine sends its next status only after its ranks have read, and nobody writes before it has all
+statuses. The memory of a machine that dies meanwhile lives on, since the others hold it open.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from stretto.core.logging import logger
+from stretto.hooks.shared.tiles import EXACT, Precision, TileLayout
+from stretto.joined.machine.gradients import GradientBuffer
+from stretto.joined.machine.memory import SharedMemory
+from stretto.joined.protocol.gathering import gather
+from stretto.joined.protocol.ports import Group, Script
+
+
+class _Written(NamedTuple):
+    """What a machine tells the others once its ranks have written.
+
+    Attributes:
+        file: the path of its memory.
+        offsets: where the gradients of each rank are; empty if it contributes none.
+        has_failed: whether its script has ended meanwhile.
+        opened: the paths of the memories that it holds open.
+    """
+
+    file: str
+    offsets: list[int]
+    has_failed: bool
+    opened: list[str]
+
+
+class HostGradients:
+    """The :class:`~stretto.joined.protocol.ports.GradientBuffer` of machines on one host.
+
+    ``network`` sums what this cannot: rounded gradients, and the probes of the link.
+    """
+
+    is_in_memory = True
+
+    def __init__(self, group: Group, memory: SharedMemory, network: GradientBuffer) -> None:
+        self._group = group
+        self._network = network
+        self._file = _path_of(memory.file)
+        self._opened: dict[str, int] = {}
+        self._summands: list[_Written] = []
+        self._has_warned = False
+
+    def all_reduce(
+        self, script: Script | None, tiles: Sequence[TileLayout], precision: Precision, machines: int
+    ) -> list[int] | None:
+        self._summands = []
+        if precision.bits == EXACT:
+            offsets = [] if script is None else self._network.write(script, tiles, precision)
+            own = _Written(self._file, offsets, script is not None and not script.gradients, list(self._opened))
+            found = list(gather(self._group, own, _Written).values())
+            if len(found) != machines or any(one.has_failed for one in found):
+                return None
+            if any(one.offsets for one in found) and self._open_all(found):
+                self._summands = [one for one in found if one.offsets]
+                return self._summands[0].offsets
+        return self._network.all_reduce(script, tiles, precision, machines)
+
+    def _open_all(self, found: Sequence[_Written]) -> bool:
+        """Return whether each machine has the memories of all."""
+        files = [one.file for one in found]
+        if all(one.opened == files for one in found):
+            return True
+        while self._opened:
+            os.close(self._opened.popitem()[1])
+        try:
+            for file in files:
+                self._opened[file] = os.open(file, os.O_RDWR)
+        except OSError as e:
+            if isinstance(e, PermissionError) and not self._has_warned:  # (otherwise that machine has just died)
+                self._has_warned = True
+                logger.warning(f"the copies cannot share their memory ({e}), so they send their gradients more slowly")
+        return list(gather(self._group, list(self._opened) == files, bool).values()) == [True] * len(files)
+
+    def hand_out(self, script: Script, offsets: Sequence[int], precision: Precision, factor: float) -> None:
+        summands = [(_path_of(self._opened[one.file]), one.offsets) for one in self._summands]
+        script.read_gradients(offsets, precision, factor, summands)
+
+    def note_link(self, delay: float, rate: float) -> None:
+        self._network.note_link(delay, rate)
+
+
+def _path_of(descriptor: int) -> str:
+    return f"/proc/{os.getpid()}/fd/{descriptor}"
