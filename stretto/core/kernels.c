@@ -22,7 +22,7 @@ int is_supported(void) { return 1; }
 #define INLINE VECTORIZED static inline __attribute__((always_inline))
 #define INFINITE 0x7f800000 /* the bits of infinity; those of NaN are larger */
 #define STREAMED_FLOATS (1 << 20) /* those of a full bucket */
-#define HASHED_WORDS 128
+#define BLOCK_WORDS 128
 #define WORDS_AHEAD 1024
 #define MIN_SCALE 0x1p-100f
 
@@ -401,14 +401,19 @@ VECTORIZED int add_tiles(float *out, uint8_t *raw, int64_t count, int64_t rows, 
     return decode_tiles(out, raw, count, rows, columns, bits, factor, 1);
 }
 
+/* Asks for the block that lies WORDS_AHEAD of this one. The processor itself does not prefetch beyond a page. */
+INLINE void prefetch_ahead(const void *block) {
+    for (int word = 0; word < BLOCK_WORDS; word += 16)
+        __builtin_prefetch((const void *)((uintptr_t)block + 4 * (WORDS_AHEAD + word)));
+}
+
 /* Continues a checksum with n 32-bit words. Each has a factor that depends on its position, as in checksum.py. */
 VECTORIZED int hash_words(const uint32_t *words, int64_t n, int64_t before) {
     uint64_t total = 0;
     uint32_t factor = (uint32_t)before;
-    for (int64_t start = 0; start < n; start += HASHED_WORDS) {
-        int64_t stop = smaller(n, start + HASHED_WORDS);
-        for (int line = 0; line < HASHED_WORDS; line += 16) /* The processor does not prefetch beyond a page. */
-            __builtin_prefetch(words + smaller(n - 1, start + WORDS_AHEAD + line));
+    for (int64_t start = 0; start < n; start += BLOCK_WORDS) {
+        int64_t stop = smaller(n, start + BLOCK_WORDS);
+        prefetch_ahead(words + start);
         for (int64_t i = start; i < stop; i++, factor += 0x9e3779b1u)
             total += (uint64_t)words[i] * ((factor ^ factor >> 15) | 1);
     }
@@ -426,7 +431,12 @@ INLINE int64_t count_elements(const Piece *piece) { return piece->count * piece-
 INLINE int is_rounded(const Piece *piece, int64_t bits) { return bits < 32 && piece->columns > 1; }
 
 INLINE void multiply(float *restrict out, const float *restrict x, int64_t n, float factor) {
-    for (int64_t i = 0; i < n; i++) out[i] = x[i] * factor;
+    for (int64_t start = 0; start < n; start += BLOCK_WORDS) {
+        int64_t stop = smaller(n, start + BLOCK_WORDS);
+        prefetch_ahead(x + start);
+        prefetch_ahead(out + start);
+        for (int64_t i = start; i < stop; i++) out[i] = x[i] * factor;
+    }
 }
 
 INLINE double sum_squares(const float *x, int64_t n) {
@@ -468,16 +478,18 @@ VECTORIZED int read_pieces(const Piece *piece, int64_t n, uint8_t *raw, int64_t 
 
 /* Like read_pieces(), for the sum of `count` exact buckets, which are added in their order. It needs two or more. */
 VECTORIZED int sum_pieces(const Piece *piece, int64_t n, const float *const *buckets, int64_t count, float factor) {
-    enum { CACHED = 2048 };
     int64_t start = 0;
     for (const Piece *end = piece + n; piece < end; start += count_elements(piece), piece++) {
-        for (int64_t at = 0; piece->values && at < count_elements(piece); at += CACHED) {
-            int64_t size = smaller(CACHED, count_elements(piece) - at);
+        for (int64_t at = 0; piece->values && at < count_elements(piece); at += BLOCK_WORDS) {
+            int64_t size = smaller(BLOCK_WORDS, count_elements(piece) - at);
             float *out = piece->values + at;
             const float *total = buckets[0] + start + at;
+            prefetch_ahead(out);
+            prefetch_ahead(total);
             for (int64_t k = 1; k < count; k++, total = out) {
                 const float *restrict next = buckets[k] + start + at;
                 float scale = k + 1 < count ? 1 : factor;
+                prefetch_ahead(next);
                 for (int64_t i = 0; i < size; i++) out[i] = (total[i] + next[i]) * scale;
             }
         }
