@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from support.devices import DEVICE
+from support.devices import DEVICE, in_fork
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -86,6 +86,8 @@ def test_a_restarted_loop_gets_its_evaluations_and_misses_no_slice(tmp_path):
     torch.testing.assert_close(restarted, alone, rtol=0, atol=5e-3)
 
 
+@pytest.mark.network
+@in_fork
 def test_a_ctc_loss_may_have_its_lengths_on_the_cpu_while_it_is_tested():
     scores = torch.randn(12, 8, 6).to(DEVICE).log_softmax(-1)
     arguments = (scores, torch.randint(1, 6, (8, 4)).to(DEVICE), torch.full([8], 12), torch.full([8], 4))
