@@ -101,13 +101,14 @@ class WriteGradients(Message):
 class ReadGradients(Message):
     """Overwrite the gradients with the buckets at this offset, times a factor.
 
-    If there are ``summands``, take the sum of their exact buckets instead. Each is the path of a memory, and an offset.
+    If there are ``summands``, take the sum of their exact buckets instead. Each is the descriptor of a memory, and an
+    offset. The descriptors follow this message on the socket, since a rank in a container cannot open them by a path.
     """
 
     offset: int
     precision: Precision
     factor: float
-    summands: tuple[tuple[str, int], ...] = ()
+    summands: tuple[tuple[int, int], ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -4,14 +4,15 @@ Each rank writes its gradients into its machine's shared memory. Once all have, 
 machines, in the same order, straight into its ``.grad``.
 
 No barrier follows. A machine sends its next status only after its ranks have read, and nobody writes before it has all
-statuses. The memory of a machine that dies meanwhile lives on, since the others hold it open.
+statuses. The memory of a machine that dies meanwhile lives on, since the others hold it open. A machine that is cut off
+meanwhile may read a later step; its weights are replaced when it returns, as after any step that it has made alone.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from stretto.core.logging import logger
 from stretto.hooks.shared.tiles import EXACT, Precision, TileLayout
@@ -19,6 +20,9 @@ from stretto.joined.machine.gradients import GradientBuffer
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.ports import Group, Script
+
+_FAILURES_UNTIL_WARNING: Final = 3
+"""In a row. The memory of a machine that has just died cannot be opened either."""
 
 
 class _Written(NamedTuple):
@@ -48,10 +52,10 @@ class HostGradients:
     def __init__(self, group: Group, memory: SharedMemory, network: GradientBuffer) -> None:
         self._group = group
         self._network = network
-        self._file = _path_of(memory.file)
+        self._file = f"/proc/{os.getpid()}/fd/{memory.file}"
         self._opened: dict[str, int] = {}
         self._summands: list[_Written] = []
-        self._has_warned = False
+        self._failures = 0
 
     def all_reduce(
         self, script: Script | None, tiles: Sequence[TileLayout], precision: Precision, machines: int
@@ -79,18 +83,16 @@ class HostGradients:
             for file in files:
                 self._opened[file] = os.open(file, os.O_RDWR)
         except OSError as e:
-            if isinstance(e, PermissionError) and not self._has_warned:  # (otherwise that machine has just died)
-                self._has_warned = True
+            self._failures += 1
+            if self._failures == _FAILURES_UNTIL_WARNING:
                 logger.warning(f"the copies cannot share their memory ({e}), so they send their gradients more slowly")
+        else:
+            self._failures = 0
         return list(gather(self._group, list(self._opened) == files, bool).values()) == [True] * len(files)
 
     def hand_out(self, script: Script, offsets: Sequence[int], precision: Precision, factor: float) -> None:
-        summands = [(_path_of(self._opened[one.file]), one.offsets) for one in self._summands]
+        summands = [(self._opened[one.file], one.offsets) for one in self._summands]
         script.read_gradients(offsets, precision, factor, summands)
 
     def note_link(self, delay: float, rate: float) -> None:
         self._network.note_link(delay, rate)
-
-
-def _path_of(descriptor: int) -> str:
-    return f"/proc/{os.getpid()}/fd/{descriptor}"

@@ -17,7 +17,7 @@ from typing import Final, TypeVar
 
 from stretto.errors import UsageError
 from stretto.hooks.encoding import decode, encode
-from stretto.hooks.messages.gradients import Gradients, Proceed
+from stretto.hooks.messages.gradients import Gradients, Proceed, ReadGradients
 from stretto.hooks.messages.leader import Answer, Interrupt, Question
 from stretto.hooks.messages.rounds import Arrival, Order, Proposal, Refuse, Resume
 
@@ -241,3 +241,7 @@ class Ranks:
 def _send(connection: Connection, order: Order | Proposal | Answer) -> None:
     with suppress(OSError):  # (the rank has ended, which the next read shows)
         connection.send_bytes(encode(order))
+        if isinstance(order, ReadGradients):
+            for file, _ in order.summands:
+                with socket.socket(fileno=os.dup(connection.fileno())) as sock:
+                    socket.send_fds(sock, [b"m"], [file])

@@ -445,7 +445,7 @@ class RunningScript:
         orders = {}
         for rank in range(len(self._ranks.gradients or ())):
             number = rank % len(offsets)
-            places = tuple((path, starts[number]) for path, starts in summands)
+            places = tuple((file, starts[number]) for file, starts in summands)
             orders[rank] = ReadGradients(offsets[number], precision, factor, places)
         self._order(orders)
 

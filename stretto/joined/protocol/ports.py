@@ -58,8 +58,8 @@ class Exchange(NamedTuple):
     written: Mapping[int, frozenset[str]] = {}
 
 
-Summands: TypeAlias = Sequence[tuple[str, Sequence[int]]]
-"""For each machine on this host, the path of its memory, and where the gradients of its ranks are in it."""
+Summands: TypeAlias = Sequence[tuple[int, Sequence[int]]]
+"""For each machine on this host, the descriptor of its memory, and where the gradients of its ranks are in it."""
 
 
 class Script(Protocol):

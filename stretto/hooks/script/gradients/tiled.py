@@ -208,14 +208,15 @@ class TiledGradients:
             if not order.precision.is_double and (compiled := self._compile(pieces, targets.__getitem__)) is not None:
                 compiled.read(parts, order.precision, order.factor)
                 continue
-            raw = reduce(torch.add, (x.view(codec.dtype) for x in parts)).view(torch.uint8) if summands else parts[0]
             if (device := self._find_device(pieces)) == _CPU:
+                raw = _add_up(parts, codec.dtype, torch.empty_like(parts[0], device=_CPU)) if summands else parts[0]
                 for piece, encoded in _split(raw, order.precision, pieces):
                     _decode(codec, encoded, piece.tiles, [piece], targets, order.factor)
                 continue
             if number and not number % _BUCKETS_UNDER_WAY:
                 wait_for(device)
-            staged = torch.empty_like(raw, device=_CPU, pin_memory=True).copy_(raw).to(device, non_blocking=True)
+            pinned = torch.empty_like(parts[0], device=_CPU, pin_memory=True)
+            staged = _add_up(parts, codec.dtype, pinned).to(device, non_blocking=True)
             for tiles, alike, encoded in zip(bucket.tiles, pieces.by_shape, staged.split(bucket.sizes), strict=True):
                 _decode(codec, encoded, tiles, alike, targets, order.factor)
         for p, target in zip(self.parameters, targets[1:], strict=True):
@@ -233,6 +234,16 @@ class TiledGradients:
 
 def _split(raw: Tensor, precision: Precision, pieces: BucketPieces) -> Iterable[tuple[TensorTiles, Tensor]]:
     return zip(pieces.flat, raw.split(pieces.describe(precision)[-1].tolist()), strict=True)
+
+
+def _add_up(buckets: Sequence[Tensor], dtype: torch.dtype, out: Tensor) -> Tensor:
+    """Return ``out`` with the bytes of the sum. Only a single bucket may be rounded."""
+    if len(buckets) == 1:
+        return out.copy_(buckets[0])
+    total, *others = (raw.view(dtype) for raw in buckets)
+    for other in others:
+        total = torch.add(total, other, out=out.view(dtype))
+    return out
 
 
 def _make_room(p: Tensor, is_dense: float, is_sparse: float) -> Tensor | None:

@@ -178,17 +178,27 @@ class MachineConnection:
             self._memory = torch.frombuffer(mmap.mmap(self._memory_file, size), dtype=torch.uint8)
         return self._memory
 
-    def map_summands(self, places: Sequence[tuple[str, int]]) -> list[Tensor]:
-        """Return the memories of the machines on this host, each from its offset on. Those of lost ones are freed."""
+    def map_summands(self, places: Sequence[tuple[int, int]]) -> list[Tensor]:
+        """Receive the memories of the machines on this host, and return each from its offset on. Others are freed."""
         known = self._summands
         self._summands = {}
-        for path, _ in places:
-            found = os.stat(path)
+        for _ in places:
+            file = self._receive_descriptor()
+            found = os.fstat(file)
             if (key := (found.st_ino, found.st_size)) not in known:
-                with open(path, "r+b") as file:
-                    known[key] = torch.frombuffer(mmap.mmap(file.fileno(), found.st_size), dtype=torch.uint8)
+                known[key] = torch.frombuffer(mmap.mmap(file, found.st_size), dtype=torch.uint8)
+            os.close(file)
             self._summands[key] = known[key]
         return [x[offset:] for x, (_, offset) in zip(self._summands.values(), places, strict=True)]
+
+    def _receive_descriptor(self) -> int:
+        try:
+            with socket.socket(fileno=os.dup(self._connection.fileno())) as sock:
+                sock.settimeout(None)
+                [file] = socket.recv_fds(sock, 1, 1)[1]
+        except (OSError, ValueError):
+            raise SystemExit(_GONE) from None
+        return file
 
     def hang_up(self) -> None:
         """End the connection for good, while another thread follows orders."""

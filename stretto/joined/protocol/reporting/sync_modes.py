@@ -118,13 +118,12 @@ def _describe_seconds(seconds: float, own: AllReduceState) -> str:
 
 
 def _offer_all_reduce(own: AllReduceState) -> str:
-    if own.seconds and own.local_steps and not own.obstacle:  # (the times are those of the recovered link)
-        return f". {_name_option(LEAST_BITS)} avoids local steps"
     if not own.seconds or (own.obstacle and own.probe_step is None):
         return ""
-    return (
-        f". {_name_option(LEAST_BITS)} avoids local steps, and costs {_describe_seconds(own.seconds[LEAST_BITS], own)}"
-    )
+    bits = EXACT if own.sizes and own.sizes[EXACT] == own.sizes[LEAST_BITS] else LEAST_BITS
+    if own.local_steps and not own.obstacle:  # (the times are those of the recovered link)
+        return f". {_name_option(bits)} avoids local steps"
+    return f". {_name_option(bits)} avoids local steps, and costs {_describe_seconds(own.seconds[bits], own)}"
 
 
 def _offer_exact(own: AllReduceState) -> str:

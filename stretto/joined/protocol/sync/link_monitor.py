@@ -108,7 +108,8 @@ class LinkMonitor:
             return state
         costs, seconds = self._probe(own.sizes, state.delay)
         computing = max(1e-6, *(one.report.step_seconds for one in active)) / own.turns
-        if choosing.can_return(replace(costs, rate=1 / (1 / costs.rate + 1 / choosing.CODEC_RATE)), computing):
+        rate = costs.rate if self._gradients.is_in_memory else 1 / (1 / costs.rate + 1 / choosing.CODEC_RATE)
+        if choosing.can_return(replace(costs, rate=rate), computing):
             return apply(state, events.LinkRecovered(), _choose(choosing.choose_first(costs), costs))
         pause = min(64 * MIN_INTERVAL, max(MIN_INTERVAL, round(seconds / _PROBING / computing / own.turns)))
         return apply(state, events.ProbePostponed(step + pause))
