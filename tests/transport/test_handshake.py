@@ -118,8 +118,8 @@ def test_different_versions_are_reported_to_both_sides(monkeypatch: pytest.Monke
 
 
 def test_a_version_with_a_shorter_hello_is_recognised() -> None:
-    _, results = take(pair()[1], handshake.MAGIC + struct.pack("!H", 9))
-    assert "speaks version 9" in results
+    _, results = take(pair()[1], handshake.MAGIC + struct.pack("!H", OTHER_VERSION))
+    assert f"speaks version {OTHER_VERSION}" in results
 
 
 def test_a_proof_cannot_be_replayed() -> None:
