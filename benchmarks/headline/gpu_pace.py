@@ -61,7 +61,7 @@ def _compare(recipe: str, steps: int, repetitions: int) -> tuple[str, ...]:
     return (
         train_paced.RECIPES[recipe].title,
         str(steps),
-        *(f"{median(own):,.0f} ({min(own):,.0f} to {max(own):,.0f})" for own in times.values()),
+        *(f"{median(own):,.0f}" for own in times.values()),
         f"{median(times[ALONE]) / median(times[JOINED]):.2f}",
         f"{median(times[JOINED]) / median(times[DDP]):.2f}",
         *(f"{median(run[system].idle for run in runs):.0%}" for system in (JOINED, DDP)),
@@ -69,11 +69,13 @@ def _compare(recipe: str, steps: int, repetitions: int) -> tuple[str, ...]:
 
 
 def main() -> None:
-    options, where = pages.parse(pages.make_parser(__doc__)), machine()
-    steps, repetitions = ({"small": 20}, 1) if options.quick else (_STEPS, 3)
+    parser = pages.make_parser(__doc__)
+    parser.add_argument("--repetitions", type=int, default=3)
+    options, where = pages.parse(parser), machine()
+    steps, repetitions = ({"small": 20}, 1) if options.quick else (_STEPS, options.repetitions)
     table = Section(
         title="Two copies on one host",
-        about=f"Milliseconds per step in the second half; medians and ranges of {repetitions} interleaved runs.",
+        about=f"Milliseconds per step in the second half of a run; medians of interleaved runs, {repetitions} each.",
         headers=_HEADERS,
         cells=tuple(_compare(recipe, count, repetitions) for recipe, count in steps.items()),
     )
