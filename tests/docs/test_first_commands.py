@@ -64,7 +64,7 @@ def assert_has_learned(said):
 @pytest.mark.usefixtures("forked_agents")
 @pytest.mark.parametrize("command", [command for _, command in METHODS])
 def test_each_command_of_the_library_trains(command, monkeypatch, capfd):
-    """The trainings are shortened here. A proof below runs the commands as they are."""
+    """Most trainings are shortened here. A proof below runs the commands as they are."""
     monkeypatch.chdir(ROOT)
     program, *arguments = shlex.split(command)
     if program == "python":
@@ -76,7 +76,9 @@ def test_each_command_of_the_library_trains(command, monkeypatch, capfd):
         monkeypatch.setitem(WORLDS, "cartpole", replace(WORLDS["cartpole"], steps=2000))
         arguments += ["--agents=2"]
     elif "digits" in arguments:
-        arguments += ["--agents=2", "--epochs=4"]
+        # With these, timing decides the order or the kind of the updates. Only the end of such a training repeats.
+        follows_timing = not {"ssp", "auto(bandit)"}.isdisjoint(arguments)
+        arguments += ["--agents=2"] if follows_timing else ["--agents=2", "--epochs=4"]
     with pytest.raises(SystemExit) as ending:
         main(arguments)
     print(said := "".join(capfd.readouterr()))
