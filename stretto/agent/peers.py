@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from typing import Any, Final, TypeVar
 
 import torch
@@ -197,11 +197,15 @@ class Connected(Peers):
         return self._communicator.map_memory(fd, nbytes)
 
     def sum_tiles(
-        self, buckets: Iterable[tuple[TileBucket, Tensor]], count: int, is_whole: Callable[[], bool], call: str
-    ) -> int:
-        votes = self._scratch[: self._position.size]
-        result = self._communicator.sum_tiles(buckets, count, lambda: votes.fill_(is_whole()), call)
-        return 0 if result is None or result.not_in_world else int(votes.sum())
+        self, buckets: Iterable[tuple[TileBucket, Tensor]], count: int, vote: Callable[[], bytes], call: str
+    ) -> list[bytes]:
+        @cache
+        def make_rows() -> Tensor:
+            own = torch.frombuffer(bytearray(vote()), dtype=torch.uint8)
+            return self._scratch[: len(own) * self._position.size].view(-1, len(own)).copy_(own)
+
+        result = self._communicator.sum_tiles(buckets, count, make_rows, call)
+        return [] if result is None or result.not_in_world else list(map(bytes, make_rows().tolist()))
 
     # The buckets of a strategy
 

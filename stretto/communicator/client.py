@@ -425,13 +425,14 @@ class Communicator:
     def sum_tiles(
         self, buckets: Iterable[tuple[TileBucket, Tensor]], count: int, vote: Callable[[], Tensor], call: str
     ) -> RoundResult | None:
-        """Sum ``count`` buckets in place. The same round gathers the first byte of ``vote()`` into that tensor."""
+        """Sum ``count`` buckets in place. The same round gathers the first row of ``vote()`` into that matrix."""
         report = self._report_step(call, request_hash=count)
         numbers = []
         for index, (tiles, x) in enumerate(buckets):
             numbers.append(self._request("sum_tiles", x, tiles=tiles, index=index, count=count + 1, step_report=report))
             report = b""
-        numbers.append(self._request("gather", vote(), part=1, index=count, count=count + 1))
+        rows = vote()
+        numbers.append(self._request("gather", rows.view(-1), part=rows.shape[1], index=count, count=count + 1))
         *_, result = map(self._wait_for, numbers)
         self.after_round()
         return self._report_changes(result)

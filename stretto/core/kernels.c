@@ -466,6 +466,19 @@ VECTORIZED int write_pieces(const Piece *piece, int64_t n, uint8_t *raw, int64_t
     return 1;
 }
 
+/* Like write_pieces() for an exact bucket. Adds the squares of the values to `squares`, while they are in the cache. */
+VECTORIZED int copy_pieces(const Piece *piece, int64_t n, float *out, float factor, double *squares) {
+    for (const Piece *end = piece + n; piece < end; out += count_elements(piece), piece++) {
+        if (!piece->values) memset(out, 0, piece->nbytes);
+        for (int64_t at = 0; piece->values && at < count_elements(piece); at += 1024) {
+            int64_t size = smaller(1024, count_elements(piece) - at);
+            multiply(out + at, piece->values + at, size, factor);
+            *squares += sum_squares(piece->values + at, size);
+        }
+    }
+    return 1;
+}
+
 /* Decodes a bucket, times factor. Returns 0 without memory. */
 VECTORIZED int read_pieces(const Piece *piece, int64_t n, uint8_t *raw, int64_t bits, float factor) {
     for (const Piece *end = piece + n; piece < end; raw += piece->nbytes, piece++) {
@@ -476,22 +489,27 @@ VECTORIZED int read_pieces(const Piece *piece, int64_t n, uint8_t *raw, int64_t 
     return 1;
 }
 
-/* Like read_pieces(), for the sum of `count` exact buckets, which are added in their order. It needs two or more. */
-VECTORIZED int sum_pieces(const Piece *piece, int64_t n, const float *const *buckets, int64_t count, float factor) {
+/* Like read_pieces(), for the sum of `count` exact buckets, which are added in their order.
+   A bucket without an address is the pieces' own values times `weight`, which saves reading their copy. */
+VECTORIZED int sum_pieces(const Piece *piece, int64_t n, const float *const *buckets, int64_t count, float weight,
+                          float factor) {
     int64_t start = 0;
+    float total[BLOCK_WORDS];
     for (const Piece *end = piece + n; piece < end; start += count_elements(piece), piece++) {
         for (int64_t at = 0; piece->values && at < count_elements(piece); at += BLOCK_WORDS) {
             int64_t size = smaller(BLOCK_WORDS, count_elements(piece) - at);
             float *out = piece->values + at;
-            const float *total = buckets[0] + start + at;
             prefetch_ahead(out);
-            prefetch_ahead(total);
-            for (int64_t k = 1; k < count; k++, total = out) {
-                const float *restrict next = buckets[k] + start + at;
-                float scale = k + 1 < count ? 1 : factor;
-                prefetch_ahead(next);
-                for (int64_t i = 0; i < size; i++) out[i] = (total[i] + next[i]) * scale;
+            for (int64_t k = 0; k < count; k++) {
+                const float *next = buckets[k] ? buckets[k] + start + at : out;
+                float scale = buckets[k] ? 1 : weight;
+                if (buckets[k]) prefetch_ahead(next);
+                if (k == 0)
+                    for (int64_t i = 0; i < size; i++) total[i] = next[i] * scale;
+                else
+                    for (int64_t i = 0; i < size; i++) total[i] += next[i] * scale;
             }
+            for (int64_t i = 0; i < size; i++) out[i] = total[i] * factor;
         }
     }
     return 1;

@@ -140,14 +140,14 @@ class Peers:
         return torch.frombuffer(mmap.mmap(fd, nbytes), dtype=torch.uint8)
 
     def sum_tiles(
-        self, buckets: Iterable[tuple[TileBucket, Tensor]], count: int, is_whole: Callable[[], bool], call: str
-    ) -> int:
+        self, buckets: Iterable[tuple[TileBucket, Tensor]], count: int, vote: Callable[[], bytes], call: str
+    ) -> list[bytes]:
         """Sum ``count`` buckets in place, each as soon as it is yielded.
 
         Returns:
-            How many agents are in the sums and have answered ``is_whole()`` with True after their last bucket.
+            Each agent's ``vote()`` after its last bucket; zeros if it is not in the sums. Votes have one length.
         """
-        return int(len(list(buckets)) == count and is_whole())
+        return [vote()] if len(list(buckets)) == count else []
 
     # The buckets of a strategy. ``group`` is the index of the ``prepare()`` call. Each exchange is started at once, and
     # the function that is returned waits for its end.

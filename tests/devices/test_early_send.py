@@ -1,6 +1,7 @@
 """One rank sends the buckets of its device during the backward pass."""
 
 import threading
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -8,14 +9,15 @@ from support.devices import DEVICE, in_fork, standin_only
 from support.offering_rank import OfferingRank
 from torch import nn
 
+from stretto.hooks.script.gradients.tiled import TiledGradients
 from stretto.hooks.shared import tiles
 
 
-def warm_rank(bits, count=6):
+def warm_rank(bits, count=6, is_local=False):
     tiles._MIN_BUCKET_NUMEL = 4096
     torch.manual_seed(0)
     shapes = [(90, 70), (70,), (70, 90)] * (count // 3)
-    rank = OfferingRank([nn.Parameter(torch.randn(shape).to(DEVICE)) for shape in shapes], bits)
+    rank = OfferingRank([nn.Parameter(torch.randn(shape).to(DEVICE)) for shape in shapes], bits, is_local)
     rank.step()
     rank.step()
     return rank
@@ -34,6 +36,20 @@ def test_early_buckets_have_the_bits_of_late_ones_and_are_sent_again_after_an_ed
     assert offer.overlap and len(offer.tiles[0]) > 2 and gradients_of(rank).equal(late)
     assert not rank.step(edit=lambda: [p.grad.data.neg_() for p in rank.weights]).overlap
     assert gradients_of(rank).equal(-late)
+
+
+@pytest.mark.parametrize("event", ["", "edit", "round"])
+@in_fork
+def test_with_a_grant_the_buckets_leave_unasked_and_again_if_they_are_out_of_date(event):
+    rank = warm_rank(32, is_local=True)
+    late = gradients_of(rank)
+    edits = {"": lambda: None, "edit": lambda: [p.grad.data.neg_() for p in rank.weights], "round": rank.sync}
+    with patch.object(
+        TiledGradients, "write_granted", autospec=True, side_effect=TiledGradients.write_granted
+    ) as again:
+        assert rank.step(edit=edits[event]).grant
+    assert again.called == bool(event) and len(rank.offers) == 3 and not rank.written
+    assert gradients_of(rank).equal(-late if event == "edit" else late)
 
 
 @standin_only

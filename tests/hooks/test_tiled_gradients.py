@@ -101,3 +101,21 @@ def test_a_sum_in_memory_has_the_bits_of_one_over_the_network(machines, compiled
     add_payloads(summands, sent.whole, sent.memory)
     sent.read(1.1)
     assert all(p.grad.equal(q.grad) for p, q in zip(own, expected, strict=True))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("twist", ["", "unused here", "no tokens", "not compiled"])
+def test_a_granted_sum_has_the_bits_and_the_norm_of_an_ordered_one(twist):
+    own, expected, *others = (make_parameters(seed, torch.float32)[:-2] for seed in (0, 0, 1, 2))
+    if twist == "unused here":
+        own[3].grad = expected[3].grad = None
+    weight = 0.0 if twist == "no tokens" else 0.7
+    granted, ordered = Payload(own, 32, compiled=twist != "not compiled"), Payload(expected, 32)
+    first, last = (Payload(other, 32).write(0.3) for other in others)
+    granted.tiled.write_granted(granted.memory, weight, has_samples=True)
+    assert granted.memory.equal(ordered.write(weight))
+    assert granted.tiled.measure_norm() == pytest.approx(ordered.tiled.measure_norm(), rel=1e-4)
+
+    granted.tiled.read_granted([first, granted.memory, last], 1, 1.1)
+    ordered.tiled.read(first, ReadGradients(0, ordered.precision, 1.1), [first, ordered.memory, last])
+    assert all(p.grad.equal(q.grad) for p, q in zip(own, expected, strict=True))

@@ -16,7 +16,7 @@ import torch
 from support import changing_link, forked
 from test_joined_runs import join as join
 
-from stretto.joined.protocol.sync.reducer import GradientReducer
+from stretto.joined.machine.gradients import GradientBuffer
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 SEEDS = [
@@ -181,11 +181,13 @@ def test_a_run_rightly_claims_the_model_of_one_machine(compare, changes):
     [("trainer", "edits gradients"), *((loop, "") for loop in ("trainer", "accelerate", "lightning", "plain"))],
 )
 def test_an_early_sum_counts_unless_the_script_changes_its_gradients_afterward(compare, loop, twist, monkeypatch):
-    def note(reducer, state, machines, offers, script, sum_=GradientReducer._sum):
-        print(f"sum, early: {offers[0].is_early}", file=sys.stderr)
-        return sum_(reducer, state, machines, offers, script)
+    def note(buffer, script, *arguments, all_reduce=GradientBuffer.all_reduce):
+        if script is not None:
+            print(f"sum, early: {script.gradients.is_early}", file=sys.stderr)
+        return all_reduce(buffer, script, *arguments)
 
-    monkeypatch.setattr(GradientReducer, "_sum", note)
+    monkeypatch.setattr(GradientBuffer, "all_reduce", note)
+    monkeypatch.setattr("stretto.joined.machine.driver.HostGradients", lambda group, memory, network: network)
     both = compare(loop=loop, twist=twist)
     both.assert_equal()
     early, late = (both.said.count(f"0| sum, early: {value}") for value in (True, False))

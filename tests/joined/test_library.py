@@ -34,7 +34,7 @@ def all_reduce(collectives, memory, gradient):
 
     script = SimpleNamespace(gradients=True, write_gradients=write_gradients)
     buffer = GradientBuffer(collectives, memory)
-    [offset] = buffer.all_reduce(script, [payload.tiled.tiles], payload.precision, len(collectives.labels))
+    [offset] = buffer.all_reduce(script, [payload.tiled.tiles], payload.precision, len(collectives.labels)).offsets
     payload.tiled.read(map_as_rank(), ReadGradients(offset, payload.precision, 1.0))
     return weight.grad
 

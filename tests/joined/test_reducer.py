@@ -11,6 +11,7 @@ from stretto.hooks.messages.gradients import Gradients, Overlap, ScalerState
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Cause
 from stretto.hooks.shared.tiles import Tiles
+from stretto.joined.protocol.ports import Sum
 from stretto.joined.protocol.replicas import ReplicaProgress, ReplicaState
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Report, Status
@@ -38,11 +39,11 @@ class Machines:
         link = LinkMonitor(host, self._group, gradients, lambda: options)
         self._reducer = GradientReducer(host, self._group, gradients, lambda: options, link, Mock())
 
-    def _sum(self, script, tiles, precision, machines):
+    def _sum(self, script, tiles, precision, machines, attach=None):
         self._now += precision.count_bytes(*tiles[0][0]) / 12.5e6 * (machines > 1)
         if script is not None:
             self.bits.append(precision.bits)
-        return [0]
+        return Sum([0])
 
     def offer(self, *changes, turn=0):
         """Each machine makes the usual offer of the present step, with its changes."""
@@ -58,7 +59,11 @@ class Machines:
             )
             for machine, own in enumerate(changes)
         ]
-        self.state = self._reducer.run(self.state, statuses, Mock(machine=0))
+        self.script = Mock(machine=0)
+        if statuses[0].gradients.is_early:
+            self._reducer.sum_early(self.state, statuses, self.script)
+        else:
+            self.state = self._reducer.run(self.state, statuses, self.script)
 
     def step(self, *changes):
         self._step += 1

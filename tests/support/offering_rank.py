@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import nullcontext
 from unittest.mock import Mock
 
 import torch
 
 from stretto.core import native
-from stretto.hooks.messages.gradients import Proceed, ReadGradients, WriteGradients
+from stretto.hooks.messages.gradients import Grant, Proceed, ReadGradients, WriteGradients
 from stretto.hooks.script.gradients.exchange import GradientExchange
 from stretto.hooks.script.timing import WorkClock
 from stretto.hooks.shared.tiles import Precision
+from stretto.hooks.step.grants import Grants
 from stretto.hooks.step.values import Contribution
+from stretto.joined.machine.memory import SharedMemory
 
 
 class OfferingRank:
-    """Its first two steps send nothing early.
+    """Its first two steps send nothing early. If it ``is_local``, all steps but the first are granted.
 
     Attributes:
         offers: all that it has made.
@@ -24,14 +27,19 @@ class OfferingRank:
         now: the time on its clock.
     """
 
-    def __init__(self, weights, bits=32):
+    def __init__(self, weights, bits=32, is_local=False):
         self.weights = weights
         self.offers = []
         self.written = []
         self.now = 0.0
         self._step = 0
         self._precision = Precision(bits)
-        self._memory = torch.zeros(8 * sum(p.numel() + 2 for p in weights), dtype=torch.uint8)
+        self._is_local = is_local
+        shared = SharedMemory()
+        offset, self._memory = shared.grow(8 * sum(p.numel() + 2 for p in weights))
+        grants = Grants(shared.file)
+        grants.map_summands([(shared.file, offset)])
+        os.close(shared.file)
         self._optimizer = torch.optim.SGD(weights)
         training = Mock(deviation=None, **{"recipe.generates": False})
         self._controller = Mock(training=training, interruptible=nullcontext, **{"on_reduced.return_value": 1.0})
@@ -39,19 +47,28 @@ class OfferingRank:
         clock.now = lambda: self.now
         clock.lap()
         data = Mock(controller=self._controller, **{"recipe.shape": "", "streams.seed_of_script": 0})
-        connection = Mock(rank=0, ranks=1, offer=self._follow)
+        self.connection = Mock(rank=0, ranks=1, offer=self._follow, grants=grants, sync_points=0)
+        self.connection.configure_mock(map_summands=list, closing_on_error=nullcontext)
         overflows = Mock(describe=lambda: None)
         kernels = native.library()
-        self._exchange = GradientExchange(data, [self._optimizer], overflows, clock, lambda: connection, kernels)
+        self._exchange = GradientExchange(data, [self._optimizer], overflows, clock, lambda: self.connection, kernels)
 
     def _follow(self, offer, obey):
         self.offers.append(offer)
+        grant = Grant(offer.global_step, offer.turn, frozenset({0})) if self._is_local else None
+        if offer.grant:
+            return Proceed(factor=1.0, grant=grant)
         for bucket in () if offer.overlap else reversed(range(len(offer.tiles[0]))):
             obey(WriteGradients(0, self._precision, bucket), self._memory)
             self.written.append(bucket)
         if not offer.is_early:
             obey(ReadGradients(0, self._precision, 1.0), self._memory)
-        return Proceed(is_reduced=not offer.is_early)
+        return Proceed(is_reduced=not offer.is_early, grant=grant)
+
+    def sync(self):
+        """A round frees the memory of the gradients."""
+        self.connection.sync_points += 1
+        self._memory.zero_()
 
     def _square_weights(self):
         return sum(p.square().sum() for p in self.weights) / 2

@@ -29,6 +29,15 @@ class Overlap(Message):
     waited: float
 
 
+@dataclass(frozen=True)
+class Grant(Message):
+    """The permission to write the next gradients unasked (``step/grants.py``). It names the sum that it follows."""
+
+    global_step: int
+    turn: int
+    machines: frozenset[int]
+
+
 @dataclass(frozen=True, kw_only=True)
 class Gradients(Message):
     """A rank has computed its machine's part of a step.
@@ -55,6 +64,8 @@ class Gradients(Message):
         is_early: whether the last backward pass has only begun. The rank writes each bucket once it is finished, reads
             nothing, and makes another offer afterward.
         overlap: in that second offer, if its gradients are still those that it has written.
+        grant: with which it has already written these gradients.
+        copy_seconds: how long it has then waited for that, and for reading the last sum.
     """
 
     rank: int = 0
@@ -86,6 +97,8 @@ class Gradients(Message):
     factors: tuple[float | None, ...] = ()
     is_early: bool = False
     overlap: Overlap | None = None
+    grant: Grant | None = None
+    copy_seconds: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -123,6 +136,8 @@ class Proceed(Message):
         scaler: the state that all scalers adopt. The result is scaled by it.
         seed: for the random numbers of the optimizers, if the gradients are reduced.
         needs_sync: stop at a sync point after this step.
+        factor: in a granted step, first overwrite the gradients with the sum of the last summands, times this.
+        grant: for the next offer.
     """
 
     is_reduced: bool = True
@@ -132,3 +147,5 @@ class Proceed(Message):
     scaler: ScalerState | None = None
     seed: int | None = None
     needs_sync: bool = False
+    factor: float | None = None
+    grant: Grant | None = None

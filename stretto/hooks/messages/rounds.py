@@ -31,6 +31,8 @@ EVALUATION: Final = 5
 """See :mod:`~stretto.hooks.shared.evaluations`."""
 HAS_FALSE_PAST: Final = 6
 """Whether the script has fast-forwarded, and has not got all that it knew before."""
+AWAITED_SUM: Final = 7
+"""The number of the all-reduce whose result the rank has yet to read. Other copies on its host look here."""
 CHECKSUMS: Final = range(128, HEADER_BYTES // 8)
 """A number for each rank: the checksum of the model with which it has ended, or 0."""
 

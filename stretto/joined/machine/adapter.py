@@ -115,9 +115,9 @@ class AgentCollectives:
         return self._agent.loop.peers_for(_GRADIENTS).map_memory(file, nbytes)
 
     def sum_buckets(
-        self, buckets: Iterable[tuple[TileBucket, Tensor]], count: int, is_whole: Callable[[], bool]
-    ) -> int:
-        return self._agent.loop.peers_for(_GRADIENTS).sum_tiles(buckets, count, is_whole, _GRADIENTS)
+        self, buckets: Iterable[tuple[TileBucket, Tensor]], count: int, vote: Callable[[], bytes]
+    ) -> list[bytes]:
+        return self._agent.loop.peers_for(_GRADIENTS).sum_tiles(buckets, count, vote, _GRADIENTS)
 
     def note_link(self, delay: float, rate: float) -> None:
         self._agent.loop.assume_network(round_network(Network(delay, min(rate, Network().rate))))

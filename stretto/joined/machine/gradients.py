@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import struct
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import accumulate
 from typing import Final, NamedTuple
 
@@ -13,10 +15,13 @@ from stretto.hooks.messages.gradients import WriteGradients
 from stretto.hooks.shared.tiles import Precision, TileBucket, TileLayout, lay_out
 from stretto.joined.machine.library import Collectives
 from stretto.joined.machine.memory import SharedMemory
-from stretto.joined.protocol.ports import Script
+from stretto.joined.protocol.ports import Script, Sum
 
 _ROUND_BYTES: Final = 128 << 20
 """The communicator keeps the results of a round until the next one, so this bounds its memory."""
+_VOTE: Final = struct.Struct("<?H")
+"""Ends each round: whether the script has written all buckets, and the length of the attachment that follows."""
+_ATTACHMENT_BYTES: Final = 768
 
 
 class _Stage(NamedTuple):
@@ -38,28 +43,31 @@ class GradientBuffer:
         self._mapped = torch.empty(0, dtype=torch.uint8)
 
     def all_reduce(
-        self, script: Script | None, tiles: Sequence[TileLayout], precision: Precision, machines: int
-    ) -> list[int] | None:
-        """Sum the ``tiles`` of each rank, and return where the sums are. A machine without a script adds zeros.
+        self,
+        script: Script | None,
+        tiles: Sequence[TileLayout],
+        precision: Precision,
+        machines: int,
+        attach: Callable[[], bytes] | None = None,
+    ) -> Sum | None:
+        """Sum the ``tiles`` of each rank. A machine without a script adds zeros.
 
-        Returns None on all machines if the sum lacks any of them, because it or its script has failed meanwhile.
+        Args:
+            attach: may be called after the last bucket. All machines get what it returns, unless that is too long.
+
+        Returns:
+            None on all machines if the sum lacks any of them, because it or its script has failed meanwhile.
         """
         offsets, planned = self._find_stages(tiles, precision)
-        for stages in _group(planned):
+        votes: list[tuple[bool, int, bytes]] = []
+        for stages in (rounds := _group(planned)):
             count = sum(len(stage.buckets) for stage in stages)
-            whole = self._collectives.sum_buckets(
-                _write(script, stages), count, lambda: not script or bool(script.gradients)
-            )
-            if whole != machines:
+            vote = partial(_vote, script, attach if stages is rounds[-1] else None)
+            found = self._collectives.sum_buckets(_write(script, stages), count, vote)
+            votes = [(*_VOTE.unpack_from(raw), raw[_VOTE.size :]) for raw in found]
+            if sum(is_whole for is_whole, _, _ in votes) != machines:
                 return None
-        return offsets
-
-    def write(self, script: Script, tiles: Sequence[TileLayout], precision: Precision) -> list[int]:
-        """Let the ranks write their gradients without summing them, and return where they are."""
-        offsets, stages = self._find_stages(tiles, precision)
-        for stage in stages:
-            script.write_gradients(stage.orders)
-        return offsets
+        return Sum(offsets, [padded[:length] for _, length, padded in votes if length])
 
     def hand_out(self, script: Script, offsets: Sequence[int], precision: Precision, factor: float) -> None:
         """Give the ranks the latest sum, times ``factor``."""
@@ -78,7 +86,9 @@ class GradientBuffer:
 
     def _reserve(self, sizes: Sequence[int]) -> list[int]:
         if self._start + sum(sizes) > len(self._mapped):
-            self._start = self._memory.grow_for_gradients(8 * sum(sizes))  # (only written pages take memory)
+            self._start = self._memory.grow_for_gradients(
+                8 * sum(sizes), self._start
+            )  # (only written pages take memory)
             self._mapped = self._collectives.map_memory(self._memory.file, self._memory.size)
         return list(accumulate(sizes[:-1], initial=self._start))
 
@@ -91,6 +101,15 @@ class GradientBuffer:
                 stage.orders[rank] = WriteGradients(offset, bucket.precision, number)
                 stage.buckets.append((bucket, self._mapped[offset + bucket.start : offset + bucket.stop]))
         return list(reversed(stages.values()))
+
+
+def _vote(script: Script | None, attach: Callable[[], bytes] | None) -> bytes:
+    is_whole = script is None or script.gradients is not None
+    if attach is None:
+        return _VOTE.pack(is_whole, 0)
+    if len(attachment := attach()) > _ATTACHMENT_BYTES:
+        attachment = b""
+    return _VOTE.pack(is_whole, len(attachment)) + attachment.ljust(_ATTACHMENT_BYTES)
 
 
 def _group(stages: Sequence[_Stage]) -> list[list[_Stage]]:

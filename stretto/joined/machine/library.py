@@ -28,12 +28,12 @@ class Collectives(Group, Protocol):
         """Return the bytes of an open file, as memory for :meth:`sum_buckets`."""
 
     def sum_buckets(
-        self, buckets: Iterable[tuple[TileBucket, Tensor]], count: int, is_whole: Callable[[], bool]
-    ) -> int:
+        self, buckets: Iterable[tuple[TileBucket, Tensor]], count: int, vote: Callable[[], bytes]
+    ) -> list[bytes]:
         """Sum ``count`` buckets over all machines in place, each as soon as it is yielded.
 
         Returns:
-            How many machines are in the sums and have answered ``is_whole()`` with True after their last bucket.
+            Each machine's ``vote()`` after its last bucket; zeros if it is not in the sums. Votes have one length.
         """
 
     def note_link(self, delay: float, rate: float) -> None:

@@ -45,7 +45,7 @@ class SharedMemory:
         self.offsets: dict[Slot, int] = {}
         self.size = HEADER_BYTES
         self._of_slots: list[Tensor] = []
-        self._of_gradients = torch.empty(0, dtype=torch.uint8)
+        self._of_gradients: dict[int, Tensor] = {}
         self._scratch = 0, torch.empty(0, dtype=torch.uint8)
         os.ftruncate(self.file, self.size)
         self._header = memoryview(mmap.mmap(self.file, HEADER_BYTES)).cast("q")
@@ -107,15 +107,18 @@ class SharedMemory:
         for memory in self._of_slots:
             discard_pages(memory)
 
-    def grow_for_gradients(self, nbytes: int) -> int:
-        """Return the offset of a new place for the gradients, which replaces any earlier one."""
-        self.release_gradients()
-        offset, self._of_gradients = self.grow(nbytes)
+    def grow_for_gradients(self, nbytes: int, former: int = 0) -> int:
+        """Return the offset of a new place for gradients, which replaces the one at the ``former`` offset."""
+        if former in self._of_gradients:
+            discard_pages(self._of_gradients.pop(former))
+        offset, memory = self.grow(nbytes)
+        self._of_gradients[offset] = memory
         return offset
 
     def release_gradients(self) -> None:
         """Between two steps, no rank needs their sum."""
-        discard_pages(self._of_gradients)
+        for memory in self._of_gradients.values():
+            discard_pages(memory)
 
     def release_scratch(self) -> None:
         discard_pages(self._scratch[1])

@@ -425,6 +425,8 @@ class RunningScript:
         """What the ranks have sent, in one, while they wait for an all-reduce."""
         if (sent := self._ranks.gradients) is None:
             return None
+        if len(sent) == 1:
+            return sent[0]
         are_equal = len({(x.tiles, x.content) for x in sent}) == 1
         return replace(
             sent[0],

@@ -94,6 +94,7 @@ class Machine:
         self._others_wait = True
         """Whether a round may be waiting for this machine's status."""
         self._is_awaited = False
+        self._sent_bytes = 0
         self._has_asked_again = False
         """Whether the machines have repeated a gather since the last round."""
         self._saved: Saved | None = None
@@ -257,6 +258,8 @@ class Machine:
                 sync_points.wait(self._patience(sync_points.script), self.state)
             except UsageError as e:
                 error = f"on machine {sync_points.script.machine}, {e}"
+        if self.script is None or self.script.gradients is None:
+            self._sent_bytes = self._group.sent_bytes  # (asking the communicator would delay an all-reduce)
         own = Status(
             label=self._group.label,
             machine=self._share,
@@ -268,7 +271,7 @@ class Machine:
             error=error,
             exchange_seconds=self._rounds.exchange_seconds,
             all_reduce_seconds=self._reducer.seconds,
-            sent=self._group.sent_bytes,
+            sent=self._sent_bytes,
             cores=self._weights.cores,
             mark=self._host.mark,
             record_end=None if self._disk.record.is_full else self._disk.record.end,
@@ -373,7 +376,9 @@ class Machine:
 
     def _train(self, statuses: Sequence[Status]) -> None:
         """Make an all-reduce or a round, if all scripts that it needs are waiting."""
-        if self._answer(statuses):
+        # A script with an early offer still computes, and cannot follow a ruling before its final one.
+        is_early = any(status.gradients and status.gradients.is_early for status in statuses)
+        if not is_early and self._answer(statuses):
             return
         ended = attendance.find_ended(statuses, self.state)
         waiting = find_participants([status for status in statuses if status not in ended], self.state)
@@ -381,7 +386,10 @@ class Machine:
         has_gradients = any(status.gradients for status in statuses)
         if self._must_wait(statuses, has_offers=has_gradients or bool(participants)):
             return
-        if has_gradients:
+        if is_early:
+            if (final := self._reducer.sum_early(self.state, statuses, self.script)) is not None:
+                self._train(final)
+        elif has_gradients:
             self.state = self._reducer.run(self.state, statuses, self.script)
             self._notices.on_state(self.state, self._weights.config)
         elif participants:
@@ -391,8 +399,6 @@ class Machine:
 
     def _answer(self, statuses: Sequence[Status]) -> bool:
         """Answer the scripts' questions. Return whether any script goes on, so that the statuses are out of date."""
-        if any(status.gradients and status.gradients.is_early for status in statuses):
-            return False  # Such a script still computes, and cannot follow a ruling before its final offer.
         ruling = leadership.rule(statuses, self.state, self._weights.config)
         for decision in set(ruling.state.decisions) - set(self.state.decisions):
             self._notices.on_decision(decision, ruling.answers.keys())

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol, TypeAlias
 
 from stretto.core.user_messages import UserMessage
@@ -60,6 +60,13 @@ class Exchange(NamedTuple):
 
 Summands: TypeAlias = Sequence[tuple[int, Sequence[int]]]
 """For each machine on this host, the descriptor of its memory, and where the gradients of its ranks are in it."""
+
+
+class Sum(NamedTuple):
+    """A complete all-reduce: where the sum of each rank is, and what machines have sent along with their buckets."""
+
+    offsets: list[int]
+    attachments: Sequence[bytes] = ()
 
 
 class Script(Protocol):
@@ -157,8 +164,13 @@ class GradientBuffer(Protocol):
     """Whether exact gradients need no link, so that rounding them would save nothing."""
 
     def all_reduce(
-        self, script: Script | None, tiles: Sequence[TileLayout], precision: Precision, machines: int
-    ) -> list[int] | None: ...
+        self,
+        script: Script | None,
+        tiles: Sequence[TileLayout],
+        precision: Precision,
+        machines: int,
+        attach: Callable[[], bytes] | None = None,
+    ) -> Sum | None: ...
     def hand_out(self, script: Script, offsets: Sequence[int], precision: Precision, factor: float) -> None: ...
     def note_link(self, delay: float, rate: float) -> None: ...
 

@@ -15,6 +15,7 @@ from stretto.hooks.messages.leader import Answer, Question
 from stretto.hooks.messages.rounds import Resume
 from stretto.hooks.settings import Settings
 from stretto.hooks.step.controller import StepController
+from stretto.hooks.step.grants import Grants
 from stretto.hooks.step.optimizer_calls import ParameterSet
 from stretto.hooks.step.values import EpochProgress
 from stretto.joined.protocol import frozen
@@ -46,7 +47,7 @@ class ToyCommand:
         answer: the reply to its latest offer.
         question: while it waits for the leader's metrics.
         metrics: by step, those that it has adopted. They name the machine that has computed them.
-        controller: the one that the hooks of a real script have.
+        controller, grants: those that the hooks of a real script have.
         computes_nan: its next step makes its weights NaN.
         hangs_until: it makes no step before this time.
         waited: its seconds in sync points.
@@ -59,6 +60,7 @@ class ToyCommand:
         training: ToyTraining,
         settings: Settings,
         files: Files,
+        grants: Grants,
         on_change: Callable[[], None],
     ) -> None:
         self.process = process
@@ -73,6 +75,7 @@ class ToyCommand:
         self.cells = list(self.start.cells)
         self.gradient = np.zeros(training.cells, np.float32)
         self.optimizer_state = np.array([self.start.optimizer_state], np.float32)
+        self.grants = grants
         self.controller = StepController(settings)
         self.controller.counter.begin_training(loaded_steps=self.start.global_step)
         self.rows: dict[Slot, int] = {}

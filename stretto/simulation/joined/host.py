@@ -7,6 +7,7 @@ from functools import partial
 
 from stretto.core.user_messages import UserMessage
 from stretto.hooks.messages.leader import Briefing
+from stretto.hooks.step.grants import Grants
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunConfig
@@ -83,7 +84,12 @@ class ToyHost:
         training = self._observer.training
         steps = self._observer.steps
         command = ToyCommand(
-            self._process, training, settings_for(config, machine, briefing), self._files, self._timer.notify
+            self._process,
+            training,
+            settings_for(config, machine, briefing),
+            self._files,
+            Grants(self._memory.file),
+            self._timer.notify,
         )
         shared = training.shared if command.controller.division.is_in_lockstep else None
         loop = StepLoop(command, steps, shared) if shared else EpochLoop(command, steps)

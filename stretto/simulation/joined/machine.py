@@ -18,6 +18,7 @@ from stretto.errors import StrettoError
 from stretto.joined.machine.adapter import AgentCollectives, AgentWeightExchange
 from stretto.joined.machine.disk_tensors import DiskTensors
 from stretto.joined.machine.gradients import GradientBuffer
+from stretto.joined.machine.host_gradients import HostGradients
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.model import Model
 from stretto.joined.protocol.machine import Machine
@@ -162,7 +163,10 @@ class SimulatedMachine:
 
         group = _WatchedGroup(agent, observer, take_snapshot)
         disk = ToyDisk(self._files, group, model, memory, self._process.cluster.random, observer.on_dropped_run)
-        machine: Machine = Machine(host, group, GradientBuffer(group, memory), model, disk)
+        network = GradientBuffer(group, memory)
+        in_memory = HostGradients(AgentCollectives(agent), memory, network)
+        is_local = observer.training.shared is not None and observer.training.shared.is_local
+        machine: Machine = Machine(host, group, in_memory if is_local else network, model, disk)
         self._machine = machine
         try:
             machine.enter()
@@ -170,3 +174,5 @@ class SimulatedMachine:
         except StrettoError as e:
             self.error = e
             host.warn(str(e))
+        finally:
+            in_memory.close()

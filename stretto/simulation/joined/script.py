@@ -12,25 +12,21 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from stretto.core import native
 from stretto.hooks.messages.gradients import Gradients, Proceed, WriteGradients
 from stretto.hooks.messages.leader import Answer, Briefing, Question, TrainingHistory
 from stretto.hooks.messages.rounds import Resume, StateTensor
-from stretto.hooks.shared.rounding import TileCodec
-from stretto.hooks.shared.tiles import Precision, lay_out
+from stretto.hooks.shared.tiles import Precision
 from stretto.joined.machine.life_cycle import LifeCycle
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.ports import Block, Summands
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.status import Report, State
+from stretto.simulation.joined import buckets
 from stretto.simulation.joined.command import ToyCommand
 from stretto.simulation.joined.timer import Timer
 
 _Row: TypeAlias = NDArray[np.float32]
-_CODEC_ERROR: Final = 0.01
-_SENT_SIZE: Final = 1.125
-"""What a right cell sends. At 1, the codec changes the scale of a row, so nearly equal cells would round unequally."""
 KILLED: Final = 137
 """The exit code after SIGKILL, which ``signal`` lacks on Windows."""
 
@@ -228,29 +224,20 @@ class ToyScript:
 
     def write_gradients(self, orders: Mapping[int, WriteGradients]) -> None:
         [order] = orders.values()
-        training = self.command.training
-        bucket = list(lay_out(training.tiles, order.precision))[order.bucket]
-        [tiles] = bucket.tiles
-        cells = torch.from_numpy(self.command.gradient)[training.bucket_cells[order.bucket]] * _SENT_SIZE
-        raw = torch.empty(order.precision.count_bytes(tiles), dtype=torch.uint8)
-        TileCodec(order.precision, native.library()).encode(cells.repeat_interleave(tiles.columns), tiles, raw)
-        self._copy([(raw.numpy(), order.offset + bucket.start)], writes=True)
+        start, raw = buckets.encode(self.command, order.precision, order.bucket)
+        self._copy([(raw.numpy(), order.offset + start)], writes=True)
 
     def read_gradients(
         self, offsets: Sequence[int], precision: Precision, factor: float, summands: Summands = ()
     ) -> None:
-        assert not summands, "simulated machines share no memory"
-        training = self.command.training
-        buckets = zip(training.bucket_cells, lay_out(training.tiles, precision), strict=True)
-        pairs = [(self.command.gradient[cells], offsets[0] + bucket.start) for cells, bucket in buckets]
-        for (row, offset), [tiles] in zip(self._order(pairs), training.tiles, strict=False):
-            raw = bytearray(os.pread(self._memory.file, precision.count_bytes(tiles), offset))
-            codec = TileCodec(precision, native.library())
-            codec.decode(torch.frombuffer(raw, dtype=torch.uint8), tiles, total := torch.empty(tiles.numel))
-            row[:] = total[:: tiles.columns].numpy() / _SENT_SIZE
-            if precision.rounds(tiles):  # A right cell has 1. Without the codec's error, the weights show any other.
-                row[abs(row - 1) < _CODEC_ERROR] = 1
-            row[:] *= factor
+        command = self.command
+        if not self._order([(command.gradient, 0)]):
+            return
+        command.grants.map_summands([(file, starts[0]) for file, starts in summands])
+        if not (payloads := command.grants.summands):
+            nbytes = sum(precision.count_bytes(*bucket) for bucket in command.training.tiles)
+            payloads = [torch.frombuffer(bytearray(os.pread(self._memory.file, nbytes, offsets[0])), dtype=torch.uint8)]
+        buckets.decode(command, payloads, precision, factor)
 
     def proceed(self, order: Proceed) -> None:
         assert self.gradients or self.has_exited, (

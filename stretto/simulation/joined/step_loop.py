@@ -16,16 +16,19 @@ from typing import Final
 import numpy as np
 
 from stretto.hooks.messages.data import DataState, Reading
-from stretto.hooks.messages.gradients import Overlap
+from stretto.hooks.messages.gradients import Gradients, Overlap
 from stretto.hooks.messages.rounds import StepParts, Work
 from stretto.hooks.shared.assignments import StepAssignment
+from stretto.hooks.shared.tiles import Precision
 from stretto.hooks.step.values import EpochProgress
 from stretto.joined.protocol.status import Report
+from stretto.simulation.joined import buckets
 from stretto.simulation.joined.command import PARAMETERS, START_SECONDS, Pauses, ToyCommand
 from stretto.simulation.joined.disk import Checkpoint
 from stretto.simulation.joined.training import COUNTING, ROUNDING, Step, ToySteps
 
 _CHANGES_EVERY: Final = 11
+_LATE_EVERY: Final = 13
 _MEASURED_STEPS: Final = 8
 
 
@@ -161,7 +164,8 @@ class StepLoop:
         seconds = self._work[-1].seconds
         tiles = (self._training.tiles,)
         overlap = None
-        if self._toy.sends_early and not self._origin and (foreseen := controller.work.foresee_contribution()):
+        sends_early = self._toy.sends_early and not (self._origin or command.grants.has_grant)
+        if sends_early and (foreseen := controller.work.foresee_contribution()):
             # Now and then, a gradient changes after it was sent.
             is_final = (step + command.machine) % _CHANGES_EVERY > 0
             self._fill_gradient(foreseen.weight * is_final, is_summand=True)
@@ -172,10 +176,10 @@ class StepLoop:
         while True:
             offered = controller.contribute(can_recompute=self._toy.recomputes and not self._is_sliced)
             self._fill_gradient(offered.weight, is_summand=True)
-            command.offer = offered.to_message(
+            offer = offered.to_message(
                 norm=sum(self._sizes.values()), tiles=tiles, overlap=overlap, origin=self._origin, seconds=seconds
             )
-            yield None
+            yield from self._offer(offer)
             factor = controller.on_reduced(offered, command.answer)
             if not (indices := command.answer.recompute):
                 break
@@ -187,6 +191,23 @@ class StepLoop:
         self._origin = ()
         if not command.answer.is_reduced:
             self._fill_gradient(factor * offered.fraction, is_summand=True)
+
+    def _offer(self, offer: Gradients) -> Pauses:
+        command = self._command
+        grants = command.grants
+        if (grant := grants.find_grant(offer.tiles)) is not None:
+            for number in range(len(self._training.tiles)):
+                start, raw = buckets.encode(command, Precision(), number)
+                grants.own_summand[start : start + len(raw)] = raw
+        command.offer = replace(offer, grant=grant)
+        with grants.awaiting_sum(offer):
+            yield None
+            if command.answer.factor is not None:
+                # Now and then, a script reads only when the others have computed their next step.
+                is_late = (offer.global_step + command.machine) % _LATE_EVERY == 0
+                yield 2 * offer.seconds * is_late
+                buckets.decode(command, grants.summands, Precision(), command.answer.factor)
+        grants.accept(command.answer.grant, offer.tiles)
 
     def _sync(self, *, before_save: bool = False) -> Pauses:
         seconds = fmean([x.seconds for x in self._work] or [self._toy.fast_forward_seconds])

@@ -8,7 +8,7 @@ another value than 1 if the optimizer has a wrong state.
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 from stretto.hooks.settings import ALLREDUCE, ALLREDUCE_BY_BITS, Options
@@ -25,6 +25,7 @@ ROUNDING: Final = 1e-4
 _EXACT: Final = f"streaming_diloco({MIN_INTERVAL}, {FRAGMENTS}, 0, outer=mean, codec=identity)"
 _COLUMNS: Final = 8
 _EARLY_BUCKETS: Final = 2
+_MAX_COPIES: Final = 4
 _SPARE_SCRIPTS: Final = 8
 
 
@@ -50,6 +51,7 @@ class ToySteps:
     Attributes:
         recomputes: whether it can compute the micro-batches of a lost machine, as ``Trainer`` can.
         sends_early: whether it offers its gradients before they are final. It then has several buckets.
+        is_local: whether the machines share their memory, as the copies of ``--local`` do.
         read_ahead: the steps whose slices its loader cuts in advance.
         fast_forward_seconds: for a step that the run has made.
         planned_steps: the length that it tells the run; 0 for none. It stops early, as only long ones change modes.
@@ -60,6 +62,7 @@ class ToySteps:
     recipe: Recipe
     recomputes: bool = False
     sends_early: bool = False
+    is_local: bool = False
     read_ahead: int = 0
     fast_forward_seconds: float = 0.005
     hides_gradients: bool = False
@@ -168,6 +171,7 @@ def draw_shared_training(rng: random.Random, machines: int, seconds: float) -> T
     epochs = rng.randint(1, 3)
     speeds = [rng.randint(1, 3) for _ in range(machines)] if rng.random() < 0.4 else [1] * machines
     shared = _draw_steps(rng, machines, seconds / steps, may_hide=strategy is None)
+    shared = replace(shared, is_local=machines <= _MAX_COPIES and steps % 5 < 2)
     total = sum(sorted(speeds)[-shared.samples :])
     return ToyTraining(
         shares=tuple(speeds) if rng.random() < 0.15 else (0,) * machines,

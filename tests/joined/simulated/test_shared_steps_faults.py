@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 from dataclasses import replace
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -11,6 +12,7 @@ from joined_clusters import FAR, run
 
 from stretto.hooks.shared.recipes import Recipe
 from stretto.hooks.step.controller import StepController
+from stretto.hooks.step.grants import Grants
 from stretto.hooks.step.orders import RunOrders
 from stretto.hooks.step.work import StepWork
 from stretto.joined.protocol.divisions import StepTally
@@ -107,6 +109,39 @@ def test_a_failure_inside_a_rounded_all_reduce_changes_nothing(fault):
     assert ROUNDED in said(
         run(sharing(3, replace(TRAINER, sends_early=True), steps=8, strategy="allreduce(codec=scaled_int4)"), fault)
     )
+
+
+COPIES = sharing(3, replace(TRAINER, is_local=True), steps=16)
+
+
+def test_the_copies_on_one_host_get_orders_only_for_their_first_gradients():
+    with patch.object(ToyScript, "write_gradients", autospec=True, side_effect=ToyScript.write_gradients) as write:
+        assert ONE_MACHINE in said(run(COPIES, batches=(10,) * 3))
+    assert write.call_count == 3
+
+
+@pytest.mark.parametrize(
+    "fault", [Fault(2.0, "kill", (0,)), Fault(2.0, "crash", (1,)), Fault(2.0, "hang", (2,), 75.0)], ids=str
+)
+def test_a_failure_in_a_granted_step_changes_nothing(fault):
+    assert ONE_MACHINE in said(run(COPIES, fault))
+
+
+def test_a_copy_that_overwrites_what_another_one_still_reads_is_found(monkeypatch):
+    monkeypatch.setattr(Grants, "awaiting_sum", lambda *_: nullcontext())
+    with pytest.raises(InvariantError):
+        run(COPIES)
+
+
+def test_final_offers_travel_with_an_early_sum_unless_they_are_too_long(monkeypatch):
+    def count_gathers():
+        cluster = run(sharing(2, replace(TRAINER, sends_early=True), steps=8))
+        assert ONE_MACHINE in said(cluster)
+        return len(cluster.observer.snapshots) / 2
+
+    fewer = count_gathers()
+    monkeypatch.setattr("stretto.joined.machine.gradients._ATTACHMENT_BYTES", 8)
+    assert count_gathers() - fewer == 7
 
 
 JAM = Fault(2.0, "jam", (0,), 12.0, pieces=450)

@@ -16,6 +16,7 @@ from torch import Tensor
 from ...shared.tiles import Precision
 from .layout import BucketPieces
 
+_EXACT: Final = Precision()
 _FIELDS: Final = 5
 """Of a ``Piece`` in ``kernels.c``: its address, and the four numbers of :meth:`BucketPieces.describe`."""
 
@@ -42,17 +43,28 @@ class CompiledBucket:
         self._convert("write_pieces", raw, precision, factor, byref(checksum))
         return checksum.value
 
+    def write_exactly(self, raw: Tensor, factor: float) -> float:
+        """Return the sum of the squares, without the factor."""
+        squares = c_double(0)
+        self._call("copy_pieces", _EXACT, self._find_address(raw, _EXACT), c_float(factor), byref(squares))
+        return squares.value
+
     def read(self, summands: Sequence[Tensor], precision: Precision, factor: float) -> None:
         if len(summands) == 1:
             self._convert("read_pieces", summands[0], precision, factor)
         else:
-            buckets = (c_void_p * len(summands))(*(self._find_address(raw, precision) for raw in summands))
-            self._call("sum_pieces", precision, buckets, c_int64(len(summands)), c_float(factor))
+            self.add_up(summands, 1.0, factor)
+
+    def add_up(self, summands: Sequence[Tensor | None], weight: float, factor: float) -> None:
+        """Read the sum of exact buckets. None stands for the present values, times ``weight``."""
+        addresses = (None if raw is None else self._find_address(raw, _EXACT) for raw in summands)
+        buckets = (c_void_p * len(summands))(*addresses)
+        self._call("sum_pieces", _EXACT, buckets, c_int64(len(summands)), c_float(weight), c_float(factor))
 
     def measure(self) -> tuple[int, float]:
         """Return the checksum and the sum of the squares, which take one pass over the memory together."""
         squares = c_double(0)
-        return self._call("measure_pieces", Precision(), byref(squares)), squares.value
+        return self._call("measure_pieces", _EXACT, byref(squares)), squares.value
 
     def _find_address(self, raw: Tensor, precision: Precision) -> c_void_p:
         if raw.nbytes != sum(self._pieces.describe(precision)[-1]):

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from torch import Tensor
 
-from ...messages.gradients import Gradients, Overlap, WriteGradients
+from ...messages.gradients import Gradients, Grant, Overlap, WriteGradients
 from ...messages.rounds import Order
 from ...shared.devices import SideStreams, wait_for
 from ...shared.torch_internals import count_writes
@@ -35,12 +35,20 @@ class EarlySend:
 
     Args:
         find_weight: returns the factor on the gradients. It may read the scale of a ``GradScaler`` from the device.
+        grant: with one, the thread writes the buckets unasked, and makes no early offer.
     """
 
     def __init__(
-        self, connection: MachineConnection, tiled: TiledGradients, offer: Gradients, find_weight: Callable[[], float]
+        self,
+        connection: MachineConnection,
+        tiled: TiledGradients,
+        offer: Gradients,
+        find_weight: Callable[[], float],
+        grant: Grant | None,
     ) -> None:
+        self.grant = grant
         self._connection = connection
+        self._sync_points = connection.sync_points
         self._tiled = tiled
         self._find_weight = find_weight
         self._weight: float | None = None
@@ -62,10 +70,15 @@ class EarlySend:
             for bucket in range(1, len(tiled.tiles))
             for p in tiled.parameters_in(bucket)
         ]
-        self._thread = threading.Thread(
-            target=connection.offer, args=(offer, self._write), name="stretto gradients", daemon=True
-        )
+        self._thread = threading.Thread(target=self._send, args=(offer,), name="stretto gradients", daemon=True)
         self._thread.start()
+
+    def _send(self, offer: Gradients) -> None:
+        if self.grant is None:
+            self._connection.offer(offer, self._write)
+            return
+        for order in self._tiled.exact_orders:
+            self._write(order, self._connection.grants.own_summand)
 
     def _on_gradient(self, bucket: int, p: Tensor) -> None:
         self._missing[bucket].discard(id(p))
@@ -126,6 +139,8 @@ class EarlySend:
 
     def confirm(self, final: TiledGradients, weight: float) -> Overlap | None:
         """Return the times if exactly these gradients were sent, with this weight."""
+        if self._connection.sync_points != self._sync_points:
+            return None  # A round may have freed what was written.
         is_whole = len(self._sent) == len(self._is_ready) and not self._has_failed
         if not is_whole or weight != self._weight or [*map(id, final.parameters)] != [*map(id, self._tiled.parameters)]:
             return None

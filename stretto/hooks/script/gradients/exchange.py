@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Sequence
 from ctypes import CDLL
 from statistics import median_high
@@ -14,7 +15,7 @@ from torch.optim import Optimizer
 
 from ...data.rank_data import RankData
 from ...intercept.patch import Function
-from ...messages.gradients import Overlap, Proceed, ReadGradients, ScalerState, WriteGradients
+from ...messages.gradients import Gradients, Overlap, Proceed, ReadGradients, ScalerState, WriteGradients
 from ...messages.rounds import Order
 from ...shared.reasons import Cause, because
 from ...shared.torch_internals import count_ranks, has_addresses, has_process_group, local_tensor, multiply_all
@@ -74,6 +75,7 @@ class GradientExchange:
         self._turns: dict[int, int] = {}
         """The all-reduces of each recent step."""
         self._lap_seconds = 0.0
+        self._read_seconds = 0.0
         self._lap_begun = clock.now()
         self._withheld: list[tuple[Tensor, Tensor | None]] = []
         self.compute_whole_batch: Callable[[], bool] = lambda: False
@@ -97,7 +99,12 @@ class GradientExchange:
             return
         if (contribution := self._controller.work.foresee_contribution()) is None:
             return
+        grants = self._connect().grants
+        if grants.has_grant and all(p.is_cpu for p in parameters_of(self._optimizers)):
+            return  # A thread would only take a core from the pass, and need checksums.
         tiled = TiledGradients(self._optimizers, self._kernels)
+        if (grant := grants.find_grant(tiled.layout)) is None and grants.has_grant:
+            return  # The other copies make no early offer.
         if len(tiled.tiles) > 1 and all(p.is_leaf and has_addresses(p.device) for p in tiled.parameters):
             offer = contribution.to_message(
                 norm=0.0,
@@ -109,7 +116,11 @@ class GradientExchange:
                 is_early=True,
             )
             self._early = EarlySend(
-                self._connect(), tiled, offer, lambda: contribution.weight / _find_scale(self._overflows.describe())
+                self._connect(),
+                tiled,
+                offer,
+                lambda: contribution.weight / _find_scale(self._overflows.describe()),
+                grant,
             )
             self.is_sending = True
 
@@ -130,6 +141,41 @@ class GradientExchange:
         if (overlap := early.confirm(tiled, weight)) is None:
             self._pause = self._pause_left = 4 * self._pause
         return overlap
+
+    def _write_ahead(self, tiled: TiledGradients, weight: float, *, has_samples: bool) -> dict[str, Any]:
+        """Return what the offer says of gradients that are already written. With a grant, they all are."""
+        begun = time.monotonic()
+        has_offered_early = self._early is not None and self._early.grant is None
+        overlap = self._confirm_early(tiled, weight)
+        grants = self._connect().grants
+        if (grant := grants.find_grant(tiled.layout)) is None:
+            return {"overlap": overlap if has_offered_early else None}
+        if overlap is None:
+            tiled.write_granted(grants.own_summand, weight, has_samples=has_samples)
+        writing = time.monotonic() - begun + (overlap.waited if overlap else 0.0)
+        return {"grant": grant, "copy_seconds": writing + self._read_seconds}
+
+    def _offer(self, offer: Gradients, tiled: TiledGradients, weight: float) -> Proceed:
+        """Make the final offer, and follow the orders and the answer."""
+        connection = self._connect()
+        grants = connection.grants
+
+        def obey(order: Order, memory: Tensor) -> None:
+            if isinstance(order, WriteGradients):
+                tiled.write(memory, order, weight, has_samples=offer.fraction > 0)
+            else:
+                assert isinstance(order, ReadGradients)
+                tiled.read(memory, order, connection.map_summands(order.summands))
+
+        with grants.awaiting_sum(offer):
+            answer = connection.offer(offer, obey)
+            if answer.factor is not None:
+                begun = time.monotonic()
+                with connection.closing_on_error():
+                    tiled.read_granted(grants.summands, grants.own, answer.factor)
+                self._read_seconds = time.monotonic() - begun
+        grants.accept(answer.grant, tiled.layout)
+        return answer
 
     @unrecorded
     def complete(
@@ -169,15 +215,9 @@ class GradientExchange:
         tiled = TiledGradients(self._optimizers, self._kernels)
         scaler = self._overflows.describe()
         scale = _find_scale(scaler)
-
-        def obey(order: Order, memory: Tensor) -> None:
-            if isinstance(order, WriteGradients):
-                tiled.write(memory, order, contribution.weight / scale, has_samples=contribution.fraction > 0)
-            else:
-                assert isinstance(order, ReadGradients)
-                tiled.read(memory, order, connection.map_summands(order.summands) if order.summands else ())
-
+        weight = contribution.weight / scale
         with torch.no_grad(), self._clock.stopped():
+            written = self._write_ahead(tiled, weight, has_samples=contribution.fraction > 0)
             offer = contribution.to_message(
                 rank=connection.rank,
                 ranks=connection.ranks,
@@ -188,7 +228,7 @@ class GradientExchange:
                 positions=tiled.positions,
                 norm=self._measure_norm(tiled) / scale,
                 scaler=scaler,
-                overlap=self._confirm_early(tiled, contribution.weight / scale),
+                **written,
                 loss=loss * contribution.weight if contribution.weight else 0.0,
                 deviation=self._controller.training.deviation,
                 inputs=inputs,
@@ -198,7 +238,7 @@ class GradientExchange:
                 origin=self._find_origin(tiled),
                 content=tiled.digest_gradients() if connection.ranks > 1 else 0,
             )
-            answer = connection.offer(offer, obey)
+            answer = self._offer(offer, tiled, weight)
         self._lap_begun = self._clock.now()
         self._seed = answer.seed
         if answer.scaler is not None and answer.scaler != scaler:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from ctypes import CDLL
 from functools import cached_property, reduce
 from itertools import chain
-from typing import Final
+from typing import Final, NamedTuple
 from zlib import crc32
 
 import torch
@@ -35,6 +35,14 @@ def parameters_of(optimizers: Iterable[Optimizer]) -> list[Tensor]:
     return list({id(p): p for group in groups for p in group["params"]}.values())
 
 
+class _Written(NamedTuple):
+    """Plain gradients that compiled code has written exactly, times ``weight``. ``norm`` is without that."""
+
+    buckets: list[CompiledBucket]
+    weight: float
+    norm: float
+
+
 class TiledGradients:
     """The payload begins with two flags for each parameter: whether it has a dense gradient, and a sparse one.
 
@@ -52,6 +60,18 @@ class TiledGradients:
         self._layout = find_layout(((2 * len(self.parameters),), *(x.shape for x in self._weights)))
         self.tiles = self._layout.tiles
         self.is_double = any(x.dtype == torch.float64 for x in self._weights)
+        self._written: _Written | None = None
+
+    @property
+    def layout(self) -> object:
+        """Equal for gradients that take the same bytes."""
+        return self.tiles, self.is_double
+
+    @property
+    def exact_orders(self) -> list[WriteGradients]:
+        """The orders that a grant stands for, the last bucket first."""
+        precision = Precision(is_double=self.is_double)
+        return [WriteGradients(0, precision, bucket) for bucket in reversed(range(len(self.tiles)))]
 
     def sketch_weights(self) -> tuple[float, ...]:
         """Return their checksum, their sum and their norm. The last two tell whether they differ only slightly."""
@@ -100,6 +120,8 @@ class TiledGradients:
         return crc32(array("d", self._norms))
 
     def measure_norm(self) -> float:
+        if self._written is not None:
+            return self._written.norm
         squares = [measured[1] for measured in self._measures if measured is not None]
         return math.sqrt(sum(squares)) if len(squares) == len(self.tiles) else math.hypot(*self._norms)
 
@@ -130,6 +152,20 @@ class TiledGradients:
         else:
             self._encode(raw, order, self._gather(order.bucket), weight)
         self._write_flags(raw, order, has_samples=has_samples)
+
+    def write_granted(self, memory: Tensor, weight: float, *, has_samples: bool) -> None:
+        """Write all buckets exactly. Compiled code takes the norm in the same pass."""
+        orders = self.exact_orders
+        buckets = [bucket for order in orders if weight and (bucket := self._compile_for(order)) is not None]
+        if len(buckets) < len(orders):
+            for order in orders:
+                self.write(memory, order, weight, has_samples=has_samples)
+            return
+        # The first bucket is the last of a backward pass, and may still be in the cache.
+        pairs = zip(reversed(orders), reversed(buckets), strict=True)
+        squares = sum(bucket.write_exactly(self._view_bucket(memory, order), weight) for order, bucket in pairs)
+        self._write_flags(memory, orders[-1], has_samples=has_samples)
+        self._written = _Written(buckets, weight, math.sqrt(squares))
 
     def write_with_checksums(
         self, memory: Tensor, order: WriteGradients, weight: float, *, has_samples: bool
@@ -195,6 +231,17 @@ class TiledGradients:
         return piece.of(local_part(self._dense.get(piece.tensor, gradient))).to(device)
 
     # Reading
+
+    def read_granted(self, summands: Sequence[Tensor], own: int | None, factor: float) -> None:
+        """Read the sum after :meth:`write_granted`. If all copies have used the same parameters, add it in place."""
+        precision = Precision(is_double=self.is_double)
+        flags, *others = (self._view_flags(summand, TileCodec(precision)) for summand in summands)
+        if self._written is None or not all(map(flags.equal, others)):
+            self.read(summands[0], ReadGradients(0, precision, factor), summands)
+            return
+        for order, bucket in zip(self.exact_orders, self._written.buckets, strict=True):
+            parts = [None if number == own else self._view_bucket(x, order) for number, x in enumerate(summands)]
+            bucket.add_up(parts, self._written.weight, factor)
 
     def read(self, memory: Tensor, order: ReadGradients, summands: Sequence[Tensor] = ()) -> None:
         """A parameter that no machine has used keeps no gradient, so that the optimizer leaves it alone."""

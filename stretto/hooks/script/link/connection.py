@@ -8,7 +8,8 @@ import os
 import signal
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from multiprocessing.connection import Connection
 from typing import Any, Final, TypeAlias
 
@@ -39,6 +40,7 @@ from ...shared import evaluations
 from ...shared.errors import RetryElsewhere, UsageError
 from ...shared.logging import logger
 from ...shared.torch_internals import count_ranks, has_process_group
+from ...step.grants import Grants
 
 _Obey: TypeAlias = Callable[[Order, Tensor], Message | None]
 _GONE: Final = "stretto: this training ends, because its `stretto join` has ended"
@@ -61,9 +63,10 @@ class MachineConnection:
         end_with_pipe(lifeline)
         self._header = memoryview(mmap.mmap(self._memory_file, HEADER_BYTES)).cast("q")
         self._memory = torch.empty(0, dtype=torch.uint8, device="cpu")
-        self._summands: dict[tuple[int, int], Tensor] = {}  # By the inode and the size of their memory.
+        self.grants = Grants(self._memory_file)
         self.rank: int = dist.get_rank() if has_process_group() else 0
         self.ranks: int = count_ranks()
+        self.sync_points = 0
         self._is_waiting = False
         self.publish_checksum(0)
 
@@ -109,6 +112,7 @@ class MachineConnection:
         if self._connection.closed:
             logger.warning("an exception has interrupted an exchange, so this script trains alone from here on")
             return Resume(None)
+        self.sync_points += 1
         resume = self._converse(arrival, obey)
         assert isinstance(resume, Resume)
         return resume
@@ -140,8 +144,14 @@ class MachineConnection:
         return answer if isinstance(answer, Answer) else Answer(actions=question.actions)
 
     def _ask_once(self, message: Message) -> object:
-        try:
+        with self.closing_on_error():
             return None if self._connection.closed else self._ask(encode(message))
+
+    @contextmanager
+    def closing_on_error(self) -> Iterator[None]:
+        """A script that catches an exception from inside is no longer in step with the run."""
+        try:
+            yield
         except BaseException:
             self._connection.close()
             raise
@@ -179,17 +189,12 @@ class MachineConnection:
         return self._memory
 
     def map_summands(self, places: Sequence[tuple[int, int]]) -> list[Tensor]:
-        """Receive the memories of the machines on this host, and return each from its offset on. Others are freed."""
-        known = self._summands
-        self._summands = {}
-        for _ in places:
-            file = self._receive_descriptor()
-            found = os.fstat(file)
-            if (key := (found.st_ino, found.st_size)) not in known:
-                known[key] = torch.frombuffer(mmap.mmap(file, found.st_size), dtype=torch.uint8)
+        """Receive the memories of the machines on this host, and return each from its offset on."""
+        received = [(self._receive_descriptor(), offset) for _, offset in places]
+        self.grants.map_summands(received)
+        for file, _ in received:
             os.close(file)
-            self._summands[key] = known[key]
-        return [x[offset:] for x, (_, offset) in zip(self._summands.values(), places, strict=True)]
+        return self.grants.summands
 
     def _receive_descriptor(self) -> int:
         try:

@@ -9,11 +9,11 @@ from typing import Final
 from msgspec import structs
 
 from stretto.errors import Disagreement
-from stretto.hooks.messages.gradients import Gradients, Overlap, Proceed
+from stretto.hooks.messages.gradients import Gradients, Grant, Overlap, Proceed
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.hooks.shared.seeds import derive_seed
-from stretto.hooks.shared.tiles import EXACT, Precision
+from stretto.hooks.shared.tiles import EXACT, Precision, TileLayout
 from stretto.joined.protocol import events
 from stretto.joined.protocol.attendance import can_catch_up, find_done, is_active
 from stretto.joined.protocol.events import apply
@@ -21,8 +21,9 @@ from stretto.joined.protocol.ports import GradientBuffer, Group, Host, Script
 from stretto.joined.protocol.replicas import ReplicaEvent, ReplicaState
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Status
-from stretto.joined.protocol.sync import contributions
+from stretto.joined.protocol.sync import contributions, early_sums
 from stretto.joined.protocol.sync.contributions import Offers
+from stretto.joined.protocol.sync.early_sums import EarlySum
 from stretto.joined.protocol.sync.link_monitor import LinkMonitor
 
 _NEARLY_EQUAL: Final = 1e-6
@@ -50,8 +51,8 @@ class GradientReducer:
         dismiss: Callable[[int, Reason], None],
     ) -> None:
         self.seconds: Overlap | None = None
-        self._early: dict[object, list[int] | None] = {}
-        """Where the latest early sum is, by what it is a sum of."""
+        self._early: dict[object, EarlySum] = {}
+        """The latest early sum, by what it is a sum of."""
         self._link = link
         self._dismiss = dismiss
         self._host = host
@@ -75,10 +76,7 @@ class GradientReducer:
 
     def run(self, state: RunState, statuses: Sequence[Status], script: Script | None) -> RunState:
         """All-reduce the gradients of the waiting scripts, and return the new state. All machines call it together."""
-        waiting = {s.machine: s.gradients for s in statuses if s.machine is not None and s.gradients}
-        if any(offer.is_early for offer in waiting.values()):
-            self._sum_early(state, len(statuses), waiting, _if_among(script, waiting))
-            return state
+        waiting = _find_offers(statuses)
         if state.round and self._is_required and self._dismiss_other_precision(state, waiting):
             return state
         if self._link.must_begin(state, waiting, len(statuses)):
@@ -106,7 +104,12 @@ class GradientReducer:
         denominator = contributions.find_denominator(counted)
         senior = offers[_find_senior(state, offers)]
         scaler = senior.scaler
-        if not self._reduce(state, len(statuses), counted, script, (scaler.scale if scaler else 1.0) / denominator):
+        factor = (scaler.scale if scaler else 1.0) / denominator
+        may_grant = self._may_grant(state, offers, counted)
+        if is_granted := may_grant and _have_same_grant(offers):
+            self._early = {}
+            self._note_seconds(state, None if script is None else Overlap(0.0, offers[script.machine].copy_seconds))
+        elif not self._reduce(state, len(statuses), counted, script, factor):
             return state
 
         absent = state.replicas.keys() - waiting.keys() - find_done(statuses)
@@ -115,8 +118,21 @@ class GradientReducer:
         loss = sum(offer.loss for offer in counted.values()) / denominator
         needs_round = _needs_round(state, after, statuses) or _may_spoil_weights(counted)
         seed = derive_seed(senior.seed, senior.global_step, senior.turn)
-        _answer(script, Proceed(loss=loss, scaler=scaler, seed=seed, needs_sync=needs_round))
+        order = Proceed(
+            loss=loss,
+            scaler=scaler,
+            seed=seed,
+            needs_sync=needs_round,
+            factor=factor if is_granted else None,
+            grant=Grant(senior.global_step, senior.turn, frozenset(offers)) if may_grant else None,
+        )
+        _answer(script, order)
         return after
+
+    def _may_grant(self, state: RunState, offers: Offers, counted: Offers) -> bool:
+        """Return whether each of these scripts has one rank, which adds up the exact gradients of them all."""
+        is_in_memory = self._gradients.is_in_memory and _find_precision(state, counted).bits == EXACT
+        return is_in_memory and len(counted) == len(offers) and all(offer.ranks == 1 for offer in offers.values())
 
     def _leave_out(self, verdict: contributions.Judgment) -> None:
         for machine in verdict.faulty:
@@ -168,30 +184,61 @@ class GradientReducer:
         self.seconds = None
         early = self._early.get(_identify(state, offers)) if all(x.overlap for x in offers.values()) else None
         self._early = {}
-        if (offsets := early or self._sum(state, machines, offers, script)) is None:
+        if (offsets := (early and early.offsets) or self._sum(state, machines, offers, script)) is None:
             return False
         if script is not None:
             self._gradients.hand_out(script, offsets, _find_precision(state, offers), factor)
-        if script is not None and not state.all_reduce.obstacle:
-            own = offers.get(script.machine) if early else None
-            before = (own and own.overlap) or Overlap(0.0, 0.0)
-            self.seconds = Overlap(before.hidden, before.waited + self._host.now() - begun)
+            parts = [Overlap(0.0, self._host.now() - begun)]
+            if early and (own := offers.get(script.machine)) and own.overlap:
+                parts += [own.overlap, early.tail]
+            self._note_seconds(state, Overlap(sum(x.hidden for x in parts), sum(x.waited for x in parts)))
         return True
 
-    def _sum_early(self, state: RunState, machines: int, waiting: Offers, script: Script | None) -> None:
-        """Sum during the backward passes, if the step looks ordinary. The final offers decide whether that counts."""
+    def _note_seconds(self, state: RunState, seconds: Overlap | None) -> None:
+        self.seconds = None if state.all_reduce.obstacle else seconds
+
+    def sum_early(self, state: RunState, statuses: Sequence[Status], script: Script | None) -> list[Status] | None:
+        """Sum during the backward passes, if the step looks ordinary. The final offers decide whether that counts.
+
+        Returns:
+            The statuses with the final offers, if these have all come with the sum.
+        """
+        waiting = _find_offers(statuses)
+        script = _if_among(script, [machine for machine, offer in waiting.items() if offer.is_early])
         are_alike = len({(x.global_step, x.turn, x.is_early) for x in waiting.values()}) == 1
         is_whole = are_alike and _have_same_parameters(waiting) and contributions.add_fractions(waiting) == 1
         self._early = {}
-        if is_whole and not self._link.must_begin(state, waiting, machines):
-            self._early[_identify(state, waiting)] = self._sum(state, machines, waiting, script)
-        if script is not None and waiting[script.machine].is_early:
-            script.proceed(Proceed(is_reduced=False))
+        if not is_whole or self._link.must_begin(state, waiting, len(statuses)):
+            early_sums.release(script)
+            return None
+        early = EarlySum(self._host, script, _find_tiles(waiting))
+        early.run(self._gradients, _find_precision(state, waiting), len(statuses))
+        if early.offsets is not None:
+            self._early[_identify(state, waiting)] = early
+        if early.final_offers.keys() != waiting.keys():
+            return None
+        return [
+            structs.replace(s, gradients=early.final_offers[s.machine]) if s.machine in waiting else s for s in statuses
+        ]
 
     def _sum(self, state: RunState, machines: int, offers: Offers, script: Script | None) -> list[int] | None:
-        tiles = max((offer.tiles for offer in offers.values()), key=len)
         precision = _find_precision(state, offers)
-        return self._gradients.all_reduce(_if_among(script, offers), tiles, precision, machines)
+        found = self._gradients.all_reduce(_if_among(script, offers), _find_tiles(offers), precision, machines)
+        return None if found is None else found.offsets
+
+
+def _find_offers(statuses: Sequence[Status]) -> dict[int, Gradients]:
+    return {s.machine: s.gradients for s in statuses if s.machine is not None and s.gradients}
+
+
+def _find_tiles(offers: Offers) -> tuple[TileLayout, ...]:
+    return max((offer.tiles for offer in offers.values()), key=len)
+
+
+def _have_same_grant(offers: Offers) -> bool:
+    """Return whether all scripts of the last sum, and no others, have already written their gradients."""
+    grant, *others = {offer.grant for offer in offers.values()}
+    return grant is not None and not others and grant.machines == offers.keys()
 
 
 def _find_precision(state: RunState, offers: Offers) -> Precision:
@@ -235,7 +282,7 @@ def _compare_choices(state: RunState, step: int, offers: Offers) -> list[events.
 
 def _have_same_parameters(offers: Offers) -> bool:
     """A machine whose ranks have equal gradients names their tiles only once."""
-    longest = max((offer.tiles for offer in offers.values()), key=len)
+    longest = _find_tiles(offers)
     are_equal = all(longest in (offer.tiles, offer.tiles * offer.ranks) for offer in offers.values())
     return are_equal and len({(offer.is_double, offer.positions) for offer in offers.values()}) == 1
 
