@@ -114,18 +114,20 @@ def join_as_agent(
     *,
     if_late: Callable[[int | None], Agent] | None = None,
     is_explicit: bool = False,
+    may_grow: bool = False,
 ) -> Agent:
     """Join the run.
 
     Args:
         if_late: is called with the label of this process instead, if the other agents have already begun.
+        may_grow: whether even the only agent of a run needs a communicator, since others may be added.
     """
     _end_quietly_if_late()
     link = link or identity.link or "auto"
     if link not in LINKS:
         raise UnknownName("link", link, LINKS)
     saver = _make_saver(identity)
-    is_alone = identity.size == 1 and not identity.servers
+    is_alone = identity.size == 1 and not (identity.servers or may_grow)
     if is_alone or identity.coordinator is None or identity.secret is None:
         return Agent(components=AgentComponents(None, saver, identity.trace, identity.track, is_explicit=is_explicit))
     require_linux("training with several agents")

@@ -53,7 +53,7 @@ from stretto.launch.local import LaunchOptions
 from stretto.launch.output import print_line
 from stretto.launch.state_folder import state_folder
 
-_MACHINES: Final = click.IntRange(2, invitations.MAX_MACHINES)
+_MACHINES: Final = click.IntRange(1, invitations.MAX_MACHINES)
 
 
 _GROUPS: Final = {

@@ -62,7 +62,13 @@ class AccumulatingLoop:
     @property
     def _is_in_charge(self) -> bool:
         """False with several ranks, which must all run the micro-batch after which DDP or FSDP communicates."""
-        return self._controller.training.runs_whole_loop and self._rank.is_training and self._data.recipe.ranks == 1
+        is_plain = self._controller.training.runs_whole_loop and self._data.recipe.ranks == 1
+        return is_plain and self._rank.is_training and not self._is_alone
+
+    @property
+    def _is_alone(self) -> bool:
+        """The first steps are counted all the same, since machines may be added."""
+        return self._controller.training.is_alone and self._controller.syncs.has_synced
 
     @property
     def advances_generator(self) -> bool:
@@ -119,7 +125,7 @@ class AccumulatingLoop:
         )
 
     def _backward(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
-        if not (self._is_in_charge or self._expected):
+        if self._is_alone or not (self._is_in_charge or self._expected):
             return proceed(*args, **kwargs)
         self._passes_in_step += 1
         is_shared = self._is_in_charge and not (self._rank.is_in_optimizer or self._forwards.is_inspected)

@@ -99,7 +99,8 @@ class _Patches:
         """Return whether its workers keep the script's seeds. They change them if they get a slice after all."""
         has_batches = getattr(loader, "batch_sampler", None) is not None  # (fastai imitates a loader)
         is_indexed = has_batches and not isinstance(loader.dataset, IterableDataset)
-        return is_indexed and self._loaders.seat.streams.keeps_all
+        seat = self._loaders.seat
+        return (is_indexed and seat.streams.keeps_all) or seat.controller.training.is_alone
 
     def _iterate(self, original: Callable[..., Any], loader: DataLoader[Any]) -> Any:
         if loader not in self._prepared:

@@ -135,7 +135,8 @@ class RandomStreams:
     @property
     def keeps_all(self) -> bool:
         """Whether all generators stay the script's own, whoever draws from them."""
-        return self._training is not None and self._training.runs_whole_loop
+        training = self._training
+        return training is not None and (training.runs_whole_loop or (training.is_alone and self.may_keep_orders))
 
     @property
     def may_keep_orders(self) -> bool:

@@ -49,7 +49,7 @@ class RankData:
         self.shortcuts = Shortcuts(settings.shortcut_file, settings.disabled_shortcuts)
         self._seed = options.seed
         self._say = say
-        self._choice = options.data if settings.machines > 1 else "own"
+        self._choice = options.data
         self.controller = StepController(settings)
         shard = Turns(settings.machine, settings.shares or [1] * settings.machines)
         training = self.controller.training if settings.keeps_shuffle else None

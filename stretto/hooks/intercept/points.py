@@ -80,7 +80,9 @@ ZERO_GRAD = Event("torch.optim:Optimizer.zero_grad", "torch.nn:Module.zero_grad"
 NEW_MODULE = Event("torch.nn:Module.__init__", order=[Feature.MODULES, Feature.DATA])
 COPIED_MODULE = Event("torch.nn:Module.__setstate__", order=[Feature.MODULES, Feature.DATA])
 EVAL = Point("torch.nn:Module.eval", order=[Feature.ONE_MODEL], is_eager_only=True)
-STATE_DICT = Point("torch.nn:Module.state_dict", order=[Feature.FRAMEWORKS, Feature.ONE_MODEL], is_eager_only=True)
+STATE_DICT = Point(
+    "torch.nn:Module.state_dict", order=[Feature.FRAMEWORKS, Feature.ONE_MODEL, Feature.REPLAY], is_eager_only=True
+)
 LOAD_STATE_DICT = Point("torch.nn:Module.load_state_dict", order=[Feature.REPLAY])
 NEW_OPTIMIZER = Event(
     "torch.optim:Optimizer.__init__",

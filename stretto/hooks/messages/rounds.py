@@ -33,8 +33,13 @@ HAS_FALSE_PAST: Final = 6
 """Whether the script has fast-forwarded, and has not got all that it knew before."""
 AWAITED_SUM: Final = 7
 """The number of the all-reduce whose result the rank has yet to read. Other copies on its host look here."""
+IS_SYNC_WANTED: Final = 8
+"""Whether a rank that trains alone should come to a sync point after its present step."""
 CHECKSUMS: Final = range(128, HEADER_BYTES // 8)
 """A number for each rank: the checksum of the model with which it has ended, or 0."""
+
+LOOP_TENSOR: Final = "tensor of the loop: "
+"""Begins the names of ``script/history/loop_tensors.py``, which travel and are saved like optimizer state."""
 
 Rates: TypeAlias = dict[str, list[float | None]]
 """For each optimizer, the learning rates of its parameter groups."""

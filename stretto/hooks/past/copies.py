@@ -1,12 +1,18 @@
-"""Notices a replaying script that copies its weights, as to keep its best model. It has those of a later step."""
+"""Notices a script that copies its weights, as to keep its best model. In a replay, it has those of another step.
+
+A run of one machine saves such copies (``script/history/loop_tensors.py``). A copy is named by its key in the
+``state_dict`` and by the place in the loop at which that was taken, so the replay gives its own copy the same name.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 from weakref import ref
 
-from torch import Tensor, nn
+import torch
+from torch import Tensor, UntypedStorage, nn
 from torch.multiprocessing.reductions import StorageWeakRef
 from torch.optim import Optimizer
 
@@ -31,11 +37,44 @@ class WeightCopies:
         self._has_weights_of_run = has_weights_of_run
         self._weights: set[StorageWeakRef | None] | None = None
         self._copies: dict[StorageWeakRef, ref[Tensor]] = {}
+        self._keys: dict[StorageWeakRef | None, str] = {}  # Of the states that this interval has taken.
+        self._named: dict[StorageWeakRef | None, tuple[str, ref[UntypedStorage]]] = {}
+        self._is_installed = False
 
     def install(self) -> None:
+        if self._is_installed:
+            return
+        self._is_installed = True
         for name in ("clone", "cpu", "to", "half", "__deepcopy__"):
-            intercept_method(name, lambda x: self._is_replaying and self._is_weight_or_copy(x), self._copy)
+            intercept_method(name, self._is_followed, self._copy)
         points.LOAD_STATE_DICT.set(Feature.REPLAY, self._load)
+
+    def _is_followed(self, x: Tensor) -> bool:
+        if self._keys and self._mode.is_in_loop and _find_storage(x) in self._keys:
+            return True
+        return self._is_replaying and self._is_weight_or_copy(x)
+
+    def on_state(self, state: Mapping[str, object], position: int) -> None:
+        """The loop has taken this ``state_dict``."""
+        self.install()
+        for key, x in state.items():
+            if isinstance(x, Tensor) and (storage := _find_storage(x)) is not None:
+                self._keys[storage] = f"{key} copied at {position}"
+
+    def list_named(self) -> dict[str, Tensor]:
+        """Return the bytes of the living copies of states."""
+        found = {}
+        counts = Counter[str]()
+        for key, living in self._named.values():
+            if (storage := living()) is not None:
+                counts[key] += 1
+                found[f"{key} {counts[key]}"] = torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)
+        return found
+
+    def trust(self, restored: Iterable[Tensor]) -> None:
+        """These tensors get the values that they should have."""
+        for storage in filter(None, map(_find_storage, restored)):
+            self._copies.pop(storage, None)
 
     @property
     def _is_replaying(self) -> bool:
@@ -44,6 +83,9 @@ class WeightCopies:
     def on_interval(self) -> None:
         self._weights = None
         self._copies = {storage: x for storage, x in self._copies.items() if not storage.expired()}
+        if self._keys:
+            self._keys = {}
+            self._named = {storage: named for storage, named in self._named.items() if named[1]() is not None}
 
     @property
     def are_kept(self) -> bool:
@@ -74,8 +116,14 @@ class WeightCopies:
     @unrecorded
     def _copy(self, original: Callable[..., Tensor], /, *args: Any, **kwargs: Any) -> Tensor:
         result = original(*args, **kwargs)
-        if not self.is_weight(result) and (storage := _find_storage(result)) is not None:
+        source = _find_storage(args[0])
+        if (storage := _find_storage(result)) is None or self.is_weight(result):
+            return result
+        if self._mode.replays and self._is_weight_or_copy(args[0]):
             self._copies[storage] = ref(result)
+        if source in self._keys and storage not in self._keys:
+            self._keys[storage] = self._keys[source]
+            self._named[storage] = self._keys[source], ref(result.untyped_storage())
         return result
 
     def _load(

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from threading import get_ident
-from typing import Final
+from typing import Any, Final
 
 import torch
 
@@ -74,6 +74,7 @@ class LoopPast(Past):
         self._has_begun = False
         self._has_replayed = False
         self._awaits_averages = False
+        self._has_saved_tensors = False
         self._while_skipping = ExitStack()
         self._restore_statistics: Callable[[], None] | None = None
 
@@ -85,6 +86,7 @@ class LoopPast(Past):
         points.AFTER_SYNC.set(Feature.REPLAY, self._after_sync)
         points.EPOCH_END.set(Feature.REPLAY, self._on_epoch_end)
         self._batches.install()
+        self._rank.own_state.tensors.list_copies = self._copies.list_named
         if self._rank.leader.is_restarted:
             self._output.watch_logs()
         self._data.slices.find_recorded_sizes = lambda step: self._find_recorded(step, BATCH_SIZES)
@@ -159,6 +161,12 @@ class LoopPast(Past):
         elif self._data.slices.are_cut and not self._mode.replays:
             self._recorder.add(BATCH_SIZES, self._data.slices.count_indices(current))
 
+    def _take_state(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
+        state = proceed(*args, **kwargs)
+        if self._mode.is_in_loop and kwargs.get("destination") is None:  # (not that of a layer inside)
+            self._copies.on_state(state, self._position)
+        return state
+
     def _after_fork(self) -> None:
         self._mode.thread = None
 
@@ -178,6 +186,7 @@ class LoopPast(Past):
         self._put_statistics_back()
         restore_plateaus = keep_plateaus(list(self._rank.plateaus))
         yield
+        self._trust_saved_tensors()
         self._check_averages()
         if self._controller.orders.is_fast_forwarding and self._is_followed:
             orders = self._controller.orders.latest
@@ -186,6 +195,13 @@ class LoopPast(Past):
             self._restore_statistics = keep_statistics(self._modules, averages, self._rank.backward.scaler)
             if self._replay.find(self._find_position()) is not None:
                 restore_plateaus()
+
+    def _trust_saved_tensors(self) -> None:
+        own = self._rank.own_state
+        if own.tensors.has_received:
+            self._has_saved_tensors = True
+            found = {**own.list_module_tensors(), **self._copies.list_named()}
+            self._copies.trust(x for label, x in found.items() if own.tensors.covers(label, x))
 
     def _put_statistics_back(self) -> None:
         if self._restore_statistics is not None:
@@ -239,6 +255,8 @@ class LoopPast(Past):
             self._calls.install()
             points.BATCH.set(Feature.REPLAY, self._on_batch)
             points.SAVE.set(Feature.REPLAY, self._saves.save)
+            if self._controller.training.is_alone or self._has_saved_tensors:
+                points.STATE_DICT.set(Feature.REPLAY, self._take_state)
 
     def _begin_replaying(self) -> bool:
         if not self._replay.begin_interval(self._position):
@@ -261,12 +279,12 @@ class LoopPast(Past):
         if self._mode.thread is None:
             return
         self._mode.thread = None
+        self._copies.on_interval()
         if not self._mode.replays:
             self._recorder.end_interval(self._position)
             return
         self._replay.end_interval(self._position)
         self._averages.end_interval()
-        self._copies.on_interval()
         if not self._is_in_lockstep:
             self._mode.replays = False
             self._set_skipping(False)
@@ -300,6 +318,6 @@ class LoopPast(Past):
     def _check_averages(self) -> None:
         """Those in modules come with the next full sync, if another script trains until then."""
         orders = self._controller.orders.latest
-        if self._awaits_averages and not orders.has_predecessor:
+        if self._awaits_averages and not (orders.has_predecessor or self._has_saved_tensors):
             self._verdict.fail(AVERAGED_WEIGHTS)
         self._awaits_averages &= orders.last_full_sync < self._controller.counter.global_step

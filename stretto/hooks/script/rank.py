@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext, suppress
+from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary, ref
 
@@ -315,7 +316,8 @@ class Rank:
         seen = self._controller.counter.global_step + self._empty_steps
         self._has_loaded_state = counted > seen or (seen == 0 and any(optimizer.state.values()))
         self._controller.counter.begin_training(loaded_steps=counted if counted > seen else None)
-        self._model = RankModel(self._modules, self._connect(), self._kernels)
+        self._model = RankModel(self._modules, self._connect(), self._kernels, self.own_state.tensors)
+        self.own_state.list_module_tensors = partial(self._model.list_untrained, self._optimizers)
         if self._connect().ranks == 1:  # (of several ranks, usually only one saves)
             self.saves = UnannouncedSaves(self._controller, self.leader, self._model.tensors, self.before_save)
 
@@ -379,6 +381,8 @@ class Rank:
             self._schedule_states.add_scheduler(scheduler, is_new=False)
         self.own_state.after_step(is_repeating=self._data.is_repeating)
         points.AFTER_UPDATE.fire()
+        if controller.training.is_alone and self._connection.pop_sync_request():
+            controller.syncs.request_sync()
         if controller.syncs.is_due:
             self._sync(self._model)
         points.AFTER_SYNC.fire()
@@ -495,7 +499,10 @@ class Rank:
             mirrors = keeping_mirrors(self._modules, model.tensors.living.values()) if needs_mirrors else nullcontext()
             with self.clock.stopped(), mirrors:
                 orders = model.sync(
-                    arrival, list(self._optimizers), Companions(self.backward.scaler, list(self.plateaus))
+                    arrival,
+                    list(self._optimizers),
+                    Companions(self.backward.scaler, list(self.plateaus)),
+                    is_alone=self._controller.training.is_alone,
                 )
             self._interval.after_sync(is_full=arrival.needs_full_sync)
             self._controller.end_sync(orders, before_save=before_save)

@@ -53,7 +53,7 @@ class UnannouncedSaves:
     def after_step(self) -> None:
         training = self._controller.training
         is_plain = not (training.recipe.framework or training.is_run_by_trainer)
-        is_shared = training.division.is_in_lockstep and self._controller.syncs.has_synced
+        is_shared = training.division.is_in_lockstep and self._controller.syncs.has_synced and not training.is_alone
         self._after_step = (
             self._sample_weights() if is_plain and is_shared and self._controller.orders.may_save else None
         )

@@ -42,7 +42,7 @@ class AllReduceSchedule:
     @property
     def is_needed(self) -> bool:
         """Whether this rank takes part in the all-reduce of the step in progress."""
-        return self.is_enabled and not self._orders.is_fast_forwarding
+        return self.is_enabled and not (self._orders.is_fast_forwarding or self._training.is_alone)
 
     @property
     def is_owed(self) -> bool:
@@ -60,8 +60,13 @@ class AllReduceSchedule:
         """Change to local steps, because ``holder`` uses other gradients than those of the parameters.
 
         Raises:
-            UsageError: the user has asked for the all-reduce.
+            UsageError: the user has asked for the all-reduce, or the run has one machine.
         """
+        if self._training.is_alone:
+            raise UsageError(
+                f"a run of one machine cannot save the state of {holder}; give stretto join two machines or more, or "
+                "let the script resume its own checkpoints"
+            )
         if self._is_demanded:
             raise UsageError(
                 f"--strategy {ALLREDUCE} cannot reach the gradients, because {holder} uses others than those that "

@@ -28,6 +28,7 @@ class RunOrders:
     def follow(self, orders: Resume) -> None:
         self.latest = orders
         self._assignments = orders.assignments or self._assignments
+        self._training.note_workers({m for one in self._assignments for m, part in enumerate(one.fractions) if part})
 
     def use_own_rates(self) -> None:
         """Drop the fixed learning rates of the last round, once the script's scheduler agrees with the others'."""

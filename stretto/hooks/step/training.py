@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from ..settings import Settings
 from ..shared.features import Feature
-from ..shared.reasons import Reason
-from ..shared.recipes import Recipe
+from ..shared.reasons import Cause, Reason
+from ..shared.recipes import BATCHES, Recipe
 from .divisions import FEATURES, RankDivision, choose_division, choose_later_division
 
 
@@ -16,7 +18,8 @@ class ScriptTraining:
         machine, machines: the number of this machine, and how many there were when this script started.
         recipe, division: what is known of the script's steps, and how the machines divide them.
         is_run_by_trainer: whether a framework runs the whole loop.
-        deviation: why an adapter doubts that the script trains as it does alone.
+        is_alone: whether the run has begun with one machine, and no other one has had any work. The script then
+            computes each step itself, with its own random numbers, and stops only for rounds.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -27,12 +30,19 @@ class ScriptTraining:
         self.division = self.wanted_division
         self._division_of_run: RankDivision | None = None
         self.is_run_by_trainer = False
-        self.deviation: Reason | None = None
+        self.is_alone = settings.machines == 1 and settings.all_reduces and settings.division in ("", BATCHES)
+        self._deviation: Reason | None = None
+        self._lack_of_state: Reason | None = None
+
+    @property
+    def deviation(self) -> Reason | None:
+        """Why an adapter doubts that the script trains as it does without Stretto. Most causes need shared work."""
+        return self._lack_of_state if self.is_alone else self._deviation
 
     @property
     def may_lack_micro_batches(self) -> bool:
         """Whether a step may have fewer micro-batches than machines. A dry run also forecasts for larger runs."""
-        return self._settings.is_dry_run or self.recipe.micro_batches < max(2, self.machines)
+        return self._settings.is_dry_run or (not self.is_alone and self.recipe.micro_batches < max(2, self.machines))
 
     @property
     def wanted_division(self) -> RankDivision:
@@ -77,4 +87,10 @@ class ScriptTraining:
         self.is_run_by_trainer = is_run_by_trainer
 
     def note_deviation(self, reason: Reason) -> None:
-        self.deviation = self.deviation or reason
+        self._deviation = self._deviation or reason
+        if reason.cause is Cause.LACKS_STATE:
+            self._lack_of_state = self._lack_of_state or reason
+
+    def note_workers(self, machines: Collection[int]) -> None:
+        """Call it with the machines that have a part in any assignment."""
+        self.is_alone &= all(machine == self.machine for machine in machines)

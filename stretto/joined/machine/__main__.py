@@ -54,6 +54,8 @@ class _Stop:
     def _watch(self) -> None:
         self._is_requested.wait()
         assert self.rounds is not None
+        if self.disk is not None:
+            self.disk.wait_for_copy()
         if (script := self.rounds.script) is not None:
             script.terminate(self.exit_code - 128)
             while not script.has_exited:

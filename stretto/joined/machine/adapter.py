@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from stretto.agent.agent import Agent
-from stretto.agent.join import join
+from stretto.agent.join import join_as_agent
 from stretto.collectives.measure_network import round_network
 from stretto.core import Network, Strategy
 from stretto.core.devices import accelerator_in_use
@@ -20,6 +20,7 @@ from stretto.joined.machine.library import Collectives, WeightExchange
 from stretto.joined.protocol.gathering import CutOff
 from stretto.joined.protocol.ports import Exchange
 from stretto.joined.strategy import steps_to_next_exchange
+from stretto.launch.environment import read_identity
 from stretto.training.clock import Clock
 from stretto.training.local.synchronizer import ExchangeOrder
 from stretto.training.local.written_weights import average_uncompressed
@@ -42,7 +43,8 @@ class Connection:
     """This machine's connection to the run that the environment describes. Creating it joins that run."""
 
     def __init__(self, machines: int) -> None:
-        agent = join(environ={**os.environ, "STRETTO_PATIENCE": _NO_LIMIT})  # (a script may evaluate for any time)
+        environ = {**os.environ, "STRETTO_PATIENCE": _NO_LIMIT}  # (a script may evaluate for any time)
+        agent = join_as_agent(read_identity(environ), None, may_grow=True)
         agent.launched_size = machines
         agent.loop.leave_setup_to_script()
         agent.loop.allow_other_builds()

@@ -50,6 +50,8 @@ from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder, host_folder
 
 _KEEP_SECONDS: Final = 600.0
 """While its script is away, a machine keeps its last complete state this long. Then it saves the weights alone."""
+_STOP_SECONDS: Final = 10.0
+"""A preemption may give only half a minute, and the backup needs some of that."""
 _FEW_WEIGHTS: Final = 1 << 20
 """A copy of so many takes no longer than the rest of a round."""
 _RECENT_COPIES: Final = 3
@@ -84,6 +86,7 @@ class ThisDisk(Disk):
         self._copy_seconds = deque[float](maxlen=_RECENT_COPIES)
         self._copied_at = time.monotonic()
         self._leads = False
+        self._is_training = False
         self._kept = ScriptState(group.label, memory, on_disk)
         self._kept_at = -math.inf
         self._found: SavedRun | None = None
@@ -109,6 +112,19 @@ class ThisDisk(Disk):
         if self._backup is not None:
             self._backup.close(saves=not self._kept_as)
         self._host.keep_first_start()
+
+    def wait_for_copy(self) -> None:
+        """Before a stop, let the only script of a run end its step and hand over its state. Another thread calls it."""
+        script = self._host.script
+        if script is None or self._saver is None or self._model.config.machines > 1:
+            return
+        begun = time.monotonic()
+        script.request_sync()
+        while self._is_training and self._copied_at < begun and not script.has_exited:
+            if time.monotonic() > begun + _STOP_SECONDS + self._estimate_copy():
+                logger.warning(f"the script has ended no step in {_STOP_SECONDS:g} s, so the last save is kept")
+                return
+            time.sleep(0.02)
 
     def _say(self, text: Detail | str) -> None:
         if self._host.speaks_for_all or self._group.labels[0] == self._group.label:
@@ -136,6 +152,7 @@ class ThisDisk(Disk):
                 self._copy_seconds.append(self._copied_at - begun)
             self._state_of_weights = state
             self._script_of_weights = self.extras, self.history
+        self._is_training = state.round > 0 and not state.of(self._machine).is_behind
         return state
 
     def _estimate_copy(self) -> float:

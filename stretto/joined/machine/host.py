@@ -103,7 +103,7 @@ class ThisHost:
         self._speeds.keep(machine, config, measured)
 
     def start_script(self, machine: int, config: RunConfig, briefing: Briefing) -> RunningScript:
-        if self.speaks_for_all:
+        if self.speaks_for_all and config.machines > 1:
             report(Detail(f"this is machine {machine} of machines 0 to {config.machines - 1}"))
         if not (config.stages or self.mark):
             self.mark = working_folder.put_mark()
@@ -111,7 +111,14 @@ class ThisHost:
             self._keep_run(machine, config)
         reached = 0 if self.script is None else self.script.global_step
         script = RunningScript(
-            self._launch, config, machine, self._memory, briefing, leads=self._role.is_shown, failed_at=reached
+            self._launch,
+            config,
+            machine,
+            self._memory,
+            briefing,
+            leads=self._role.is_shown,
+            failed_at=reached,
+            predecessors=0 if self.script is None else self.script.predecessors + 1,
         )
         script.buffers = self.buffers
         self.script = script

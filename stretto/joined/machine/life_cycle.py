@@ -19,7 +19,7 @@ class LifeCycle:
         self._machine = machine
         self._now = now
         self._restarts = RestartPolicy(max_restarts)
-        self._is_given_up = False
+        self.is_given_up = False
         self._failed_at = -1
         self._seen_heartbeat = 0
         self.on_start()
@@ -65,7 +65,7 @@ class LifeCycle:
 
     @property
     def is_first_failure(self) -> bool:
-        return not (self._restarts.deaths or self._is_given_up)
+        return not (self._restarts.deaths or self.is_given_up)
 
     @property
     def is_start_due(self) -> bool:
@@ -73,7 +73,7 @@ class LifeCycle:
 
     def plan_restart(self, global_step: int) -> str:
         """If the command has just failed in this step, decide whether it starts again, and return the warning."""
-        if not self.exit_code or self._is_given_up or self._restart_at is not None:
+        if not self.exit_code or self.is_given_up or self._restart_at is not None:
             return ""
         is_stuck = global_step <= self._failed_at
         self._failed_at = max(self._failed_at, global_step)
@@ -87,5 +87,5 @@ class LifeCycle:
 
     def give_up(self) -> None:
         """Never start the command again. Any thread may call this."""
-        self._is_given_up = True
+        self.is_given_up = True
         self._restart_at = None

@@ -23,6 +23,7 @@ from stretto.hooks.messages.rounds import (
     HEADER_BYTES,
     HEARTBEAT,
     IS_FETCHING,
+    IS_SYNC_WANTED,
     IS_UNFINISHED,
     STEPS,
 )
@@ -75,6 +76,9 @@ class SharedMemory:
 
     def reset_past(self) -> None:
         self._header[HAS_FALSE_PAST] = 0
+
+    def request_sync(self) -> None:
+        self._header[IS_SYNC_WANTED] = 1
 
     def set_fetching(self, is_fetching: bool) -> None:
         self._header[IS_FETCHING] = is_fetching

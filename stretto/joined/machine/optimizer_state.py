@@ -12,7 +12,7 @@ from stretto.hooks.script.optimizers.transfer import SAVED_STEP
 from stretto.joined.machine.disk_tensors import DiskTensors
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.ports import Script
-from stretto.joined.protocol.state_transfer import pack_buckets
+from stretto.joined.protocol.state_transfer import are_alike, pack_buckets
 from stretto.joined.saved.run import OptimizerState
 
 
@@ -36,7 +36,7 @@ def copy_to(script: Script, memory: SharedMemory, state: OptimizerState) -> bool
             view.copy_(tensors[name])
         script.copy_state(offsets, writes=False)
     expected = {x for x in state.entries if not x.name.endswith(SAVED_STEP)}  # (earlier releases have saved that)
-    return set(script.list_optimizer_state()) == expected and script.is_waiting
+    return are_alike(script.list_optimizer_state(), expected) and script.is_waiting
 
 
 def _lay_out(

@@ -65,7 +65,7 @@ _MEASURED_ROUNDS: Final = 9
 
 
 class RunningScript:
-    """The command of one machine. ``failed_at`` is the step in which its predecessor has ended.
+    """The command of one machine. ``failed_at`` is the step in which the last of its ``predecessors`` has ended.
 
     Attributes:
         config: with which each start of the command begins.
@@ -92,7 +92,9 @@ class RunningScript:
         is_dry_run: bool = False,
         leads: bool = False,
         failed_at: int = 0,
+        predecessors: int = 0,
     ) -> None:
+        self.predecessors = predecessors
         self._failed_at = failed_at
         self._leads = leads
         self._is_dry_run = is_dry_run
@@ -201,6 +203,17 @@ class RunningScript:
     def suspects(self) -> frozenset[str]:
         """The shortcuts that may have made it fail, unless it is not to start again."""
         return self._shortcuts.suspects if self._launch.restarts != 0 and not self._is_terminated else frozenset()
+
+    @property
+    def may_have_successor(self) -> bool:
+        """Whether it has failed by itself in a later step than its predecessor, and ``--restarts`` allows one more."""
+        if self.state != "failed" or self._life.is_given_up or self.global_step <= self._failed_at:
+            return False
+        return self._launch.restarts is None or self.predecessors < self._launch.restarts
+
+    def request_sync(self) -> None:
+        """Ask a rank that trains alone to come to a round. Any thread may call this."""
+        self._memory.request_sync()
 
     def set_fetching(self, is_fetching: bool) -> None:
         """Meanwhile, the script waits before it loads a file that it has missed."""
@@ -534,9 +547,8 @@ class RunningScript:
         self.files_of_set_up += of_set_up
         self.files_of_training += of_training
         self.replaced_files |= self.undo_log.list_replaced()
-        was_in_vain = (
-            bool(self.exit_code and self.config.disabled_shortcuts) and 0 < self.global_step <= self._failed_at
-        )
+        is_retry = bool(self.config.disabled_shortcuts) or self.config.machines == 1
+        was_in_vain = bool(self.exit_code) and is_retry and 0 < self.global_step <= self._failed_at
         close_undo_log(self.undo_log, had_nothing_to_train=had_nothing_to_train, was_in_vain=was_in_vain)
 
 

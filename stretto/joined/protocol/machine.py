@@ -219,7 +219,7 @@ class Machine:
             self.state = apply(self.state, events.CommandsRestarted())
             return True
         if reason is None:
-            return False
+            return self._restarts_only_script(statuses)
         self._discard_training()
         assert self.state.trial is not None
         self._start.fall_back(reason, self.state.trial)
@@ -227,11 +227,25 @@ class Machine:
         return True
 
     def _retry_without(self, shortcuts: frozenset[str]) -> None:
-        """Let all scripts start again. Between all-reduces only they had the weights, so the run resumes a copy."""
         config = self._weights.config
         self._say(retries.describe_retry(shortcuts))
         self._close_script()
         self._weights.publish(replace(config, disabled_shortcuts=(*config.disabled_shortcuts, *sorted(shortcuts))))
+        self._go_back()
+
+    def _restarts_only_script(self, statuses: Sequence[Status]) -> bool:
+        """In a run of one machine, no other script carries on after a failure. Return whether this one starts again."""
+        script = self.script
+        if self._weights.config.machines > 1 or script is None or not script.may_have_successor:
+            return False
+        self._host.warn(retries.describe_restart(statuses[0]))
+        self._close_script()
+        self._go_back()
+        return True
+
+    def _go_back(self) -> None:
+        """Let all scripts start again. Between all-reduces only they had the weights, so the run resumes a copy."""
+        config = self._weights.config
         if not self.state.round:
             self._host.discard_first_start()
             self.state = apply(self.state, events.CommandsRestarted())

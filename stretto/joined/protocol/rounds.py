@@ -164,6 +164,10 @@ class Rounds:
         plan = dataclasses.replace(plan, steps=scope.steps)
         if scope.needed:
             norms = self._take_updates(plan, scope.needed, new, own)
+            if self._weights.config.machines == 1 and own is not None and not (own.script.is_waiting or new):
+                own.withdraw()  # The only script has failed, so the run goes back to its last copy.
+                self._weights.park()
+                return state
             plan = judge_updates(mode.check_updates(plan, norms), norms)
 
         after, is_together = self._exchange(state, plan, statuses, scope.fragments, own)

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
 from stretto.hooks.messages.leader import TrainingHistory
-from stretto.hooks.messages.rounds import StateTensor
+from stretto.hooks.messages.rounds import LOOP_TENSOR, StateTensor
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined.protocol import events
 from stretto.joined.protocol.events import apply
@@ -62,7 +62,7 @@ class StateTransfer:
         for bucket in pack_buckets(((sender,), x) for x in offered):
             self._weights.share(bucket, script, 1.0)
         own = _list_optimizer_state(script)
-        matches = [set(own) == set(offered)] if script is not None and script.is_waiting else []
+        matches = [are_alike(own, offered)] if script is not None and script.is_waiting else []
         return {label: found[0] for label, found in gather(self._group, matches, list[bool]).items() if found}
 
     def copy_history(self) -> None:
@@ -95,6 +95,11 @@ class StateTransfer:
 
     def _script_among(self, machines: Collection[int]) -> Script | None:
         return self._script if self._script is not None and self._script.machine in machines else None
+
+
+def are_alike(one: Iterable[StateTensor], other: Iterable[StateTensor]) -> bool:
+    """Return whether two optimizer states have the same entries. A rank checks the tensors of its loop itself."""
+    return all(LOOP_TENSOR in x.name for x in set(one).symmetric_difference(other))
 
 
 def _list_optimizer_state(script: Script | None) -> list[StateTensor]:

@@ -168,6 +168,11 @@ class ToyScript:
     def suspects(self) -> frozenset[str]:
         return frozenset()
 
+    @property
+    def may_have_successor(self) -> bool:
+        """A simulated disk keeps no copy to go back to."""
+        return False
+
     def adopt_history(self, history: TrainingHistory) -> None:
         self.command.metrics = dict(json.loads(history.state))
 

@@ -149,7 +149,8 @@ class ChoiceChecks:
     def _check_undivided(self, used: list[Pass]) -> None:
         has_divided = any(each.divided for each in used)
         whole = [each for each in used if not each.divided and self._feeds_steps(each, has_divided=has_divided)]
-        if whole and not self._seat.controller.training.runs_whole_loop:
+        training = self._seat.controller.training
+        if whole and not (training.runs_whole_loop or training.is_alone):
             why = "" if whole[0].has_gradients else " because it is iterated without gradients"
             raise UsageError(
                 f"The script trains on {whole[0].source}, which is not divided{why}, so all machines would train the "

@@ -50,7 +50,8 @@ def divide_evaluation(
     has_shared_weights = controller.orders.may_save and (
         controller.all_reduce.is_enabled or not controller.syncs.is_due_before_save
     )
-    if not (controller.syncs.has_synced and has_shared_weights) or context.options.data == "own":
+    has_others = controller.syncs.has_synced and not controller.training.is_alone
+    if not (has_others and has_shared_weights) or context.options.data == "own":
         return original(trainer, *args, **kwargs)
     deferral = context.data.loading.prepare(loader, evaluates=True)
     obstacle = find_obstacle(trainer, is_prediction="Prediction" in (*args[1:2], kwargs.get("description")))

@@ -286,7 +286,7 @@ class GradientExchange:
 
     def check(self, optimizer: Optimizer) -> None:
         """After a step, check that the optimizer has used only gradients that the all-reduce reaches."""
-        if not self._controller.all_reduce.is_enabled:
+        if not self._controller.all_reduce.is_enabled or self._controller.training.is_alone:
             return
         used = {id(p) for p in parameters_of([optimizer]) if p.grad is not None}
         # Opacus replaces .grad by what it makes of the gradients of single samples.

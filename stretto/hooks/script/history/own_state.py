@@ -11,10 +11,12 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, Final, Protocol
+
+from torch import Tensor
 
 from ...data.shuffle_state import ShuffleState
 from ...messages.leader import OwnHistory, TrainingHistory
@@ -23,12 +25,14 @@ from ...shared.reasons import Cause, because
 from ...step.controller import StepController
 from .callback_files import CallbackFiles
 from .callback_states import Callback, CallbackStates
+from .loop_tensors import LoopTensors
 from .schedule_states import RATES, ScheduleStates
 
 _MAX_NAMES: Final = 3
 _STATE_ADVICE: Final = "Keep such state as numbers in a callback or an LRScheduler, and weights in a file"
 _EPOCHS_ADVICE: Final = "Such state is copied in full only with --divide steps"
 _CHECKPOINT_ADVICE: Final = "Let the callback save its state in checkpoints, or let the script load no checkpoint"
+_TENSOR_ADVICE: Final = "Let the script save and resume such tensors in a checkpoint of its own"
 _FILE_ADVICE: Final = "Save such files in a folder, and name that with --output"
 
 
@@ -59,6 +63,7 @@ class OwnState:
     Attributes:
         has_repeated: whether the script has been in a part of its shard that the run had trained.
         awaits_past: whether it has caught up in its shard, and asks for the run's past at its next sync point.
+        tensors: those that have come with the history. ``list_module_tensors`` returns where some of them go.
     """
 
     def __init__(
@@ -85,6 +90,8 @@ class OwnState:
         self._may_ask = is_restarted
         self.has_repeated = False
         self.awaits_past = False
+        self.tensors = LoopTensors()
+        self.list_module_tensors: Callable[[], Mapping[str, Tensor]] = dict
         self._told: set[str] = set()
 
     @contextmanager
@@ -215,6 +222,7 @@ class OwnState:
 
     def adopt_if_due(self, *, is_in_step: bool) -> None:
         if self._received is None:
+            self.tensors.forget()
             return
         step, history = self._received
         here = self._controller.counter.global_step, not is_in_step
@@ -230,6 +238,9 @@ class OwnState:
             self._controller.training.note_deviation(because(Cause.LACKS_STATE, f"the exact state of step {step:,}"))
         elif self._shuffle is not None:
             self._shuffle.adopt(history.shuffle)
+        if here == there and self.tensors.has_received:
+            self._report(self.tensors.adopt(self.list_module_tensors()), _TENSOR_ADVICE)
+        self.tensors.forget()
 
     def adopt_callbacks(self, leading: str) -> None:
         self._watch()

@@ -28,6 +28,7 @@ from ...messages.rounds import (
     HEADER_BYTES,
     HEARTBEAT,
     IS_FETCHING,
+    IS_SYNC_WANTED,
     IS_UNFINISHED,
     STEPS,
     Arrival,
@@ -94,6 +95,12 @@ class MachineConnection:
         """A rank that waits shows no life. Otherwise its other threads would renew its patience forever."""
         if not self._is_waiting:
             self._header[HEARTBEAT] += 1
+
+    def pop_sync_request(self) -> bool:
+        """Return whether the machine process wants to save now. Several ranks would not see that in the same step."""
+        if is_wanted := self.ranks == 1 and bool(self._header[IS_SYNC_WANTED]):
+            self._header[IS_SYNC_WANTED] = 0
+        return is_wanted
 
     def wait_for_checkpoints(self) -> None:
         while self._header[IS_FETCHING]:

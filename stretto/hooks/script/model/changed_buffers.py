@@ -22,6 +22,7 @@ class _Found(NamedTuple):
     tensor: Tensor
     has_changed: bool
     is_averaged: bool
+    is_of_set_up: bool = True
 
 
 class ChangedBuffers:
@@ -44,7 +45,7 @@ class ChangedBuffers:
         self._healed = set()
         return [
             StateTensor(name, str(x.dtype), x.nbytes, checksum(x), is_averaged and x.is_floating_point())
-            for name, (x, has_changed, is_averaged) in self._found.items()
+            for name, (x, has_changed, is_averaged, _) in self._found.items()
             if has_changed and name not in healed and not x.isnan().any()
         ]
 
@@ -52,6 +53,15 @@ class ChangedBuffers:
         """A script that is admitted at a full sync gets the others' tensors without having described its own."""
         if not self._found:
             self._find(optimizers)
+
+    def list_all(self, optimizers: Sequence[Optimizer]) -> dict[str, Tensor]:
+        self.find_once(optimizers)
+        return {name: one.tensor for name, one in self._found.items()}
+
+    def list_unrepeatable(self, optimizers: Sequence[Optimizer]) -> dict[str, Tensor]:
+        """Return those that a new start of the script would lack: the changed ones, and those of snapshots."""
+        self.find_once(optimizers)
+        return {name: one.tensor for name, one in self._found.items() if one.has_changed or not one.is_of_set_up}
 
     def release(self) -> None:
         self._found = {}
@@ -70,7 +80,7 @@ class ChangedBuffers:
     def heal(self, optimizers: Sequence[Optimizer]) -> None:
         """Make them finite, so that the script can compute again. The end of the epoch brings those of the others."""
         self._find(optimizers)
-        for name, (x, has_changed, _) in self._found.items():
+        for name, (x, has_changed, *_) in self._found.items():
             if has_changed and x.is_floating_point() and x.itemsize > 1:
                 neutral = float("running_var" in name)
                 x.nan_to_num_(neutral, neutral, neutral)
@@ -91,7 +101,7 @@ class ChangedBuffers:
                 counts[form] += 1
                 is_averaged = one.is_averaged and name == label and x.itemsize > 1  # (not if it is quantized)
                 if id(one.tensor) in followed:
-                    self._found[f"{form} {counts[form]}"] = _Found(x, one.has_changed, is_averaged)
+                    self._found[f"{form} {counts[form]}"] = _Found(x, one.has_changed, is_averaged, one.is_of_set_up)
 
     def _in_modules(self, followed: set[int]) -> Iterator[tuple[str, _Found]]:
         """Weights and the statistics of norms have a mean. The rows of a codebook or a queue may be in any order."""
@@ -101,7 +111,7 @@ class ChangedBuffers:
                 if id(x) not in seen:
                     seen.add(id(x))
                     has_changed = id(x) in followed and one.has_changed(key, x)
-                    yield f"{one.kind}.{key}", _Found(x, has_changed, is_parameter or one.is_norm)
+                    yield f"{one.kind}.{key}", _Found(x, has_changed, is_parameter or one.is_norm, one.is_of_set_up)
 
     def _find_exchanged(self, modules: Sequence[Contents]) -> set[int]:
         """Return the ``id`` of each trained tensor. If most are in no module, they are the modules' master weights."""

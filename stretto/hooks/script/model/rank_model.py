@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from ctypes import CDLL
 from dataclasses import replace
 from functools import partial
@@ -27,6 +27,7 @@ from ...messages.rounds import (
     WriteState,
 )
 from ...shared.master_weights import MasterWeights
+from ..history.loop_tensors import LoopTensors
 from ..link.connection import MachineConnection
 from ..optimizers.states import OptimizerStates, WeightKeys
 from ..optimizers.transfer import Companions, OptimizerTransfer
@@ -46,7 +47,15 @@ _LORA: Final = re.compile(r"[._]lora[._]")
 class RankModel:
     """Create it before the first step, while moving averages are still equal on all machines."""
 
-    def __init__(self, modules: Modules, connection: MachineConnection, kernels: CDLL | None = None) -> None:
+    def __init__(
+        self,
+        modules: Modules,
+        connection: MachineConnection,
+        kernels: CDLL | None = None,
+        loop: LoopTensors | None = None,
+    ) -> None:
+        self._loop = loop or LoopTensors()
+        self._is_alone = False
         self._kernels = kernels
         self._modules = modules
         self._connection = connection
@@ -63,8 +72,16 @@ class RankModel:
         self._copying = Stopwatch()
         self._optimizer_transfer: OptimizerTransfer | None = None
 
-    def sync(self, arrival: Arrival, optimizers: Sequence[Optimizer], companions: Companions | None = None) -> Resume:
+    def sync(
+        self,
+        arrival: Arrival,
+        optimizers: Sequence[Optimizer],
+        companions: Companions | None = None,
+        *,
+        is_alone: bool = False,
+    ) -> Resume:
         """Complete the arrival, and follow the orders of the machine process."""
+        self._is_alone = is_alone
         with torch.inference_mode(False), torch.no_grad():
             with self._arriving:
                 arrival = self._describe(arrival, optimizers)
@@ -80,10 +97,15 @@ class RankModel:
         self._arriving.end_lap(is_usual)
         self._copying.end_lap(is_usual * self.tensors.received_part)
         self._changed_buffers.release()
+        self._loop.release()
         self._optimizer_transfer = None
         self._final.on_sync(x.name for x in arrival.new)
         self.tensors.begin_interval()
         return resume
+
+    def list_untrained(self, optimizers: Iterable[Optimizer]) -> dict[str, Tensor]:
+        """Return the tensors of the modules that no optimizer holds, by name."""
+        return ChangedBuffers(self._modules, self.tensors).list_all(list(optimizers))
 
     def _describe(self, arrival: Arrival, optimizers: Sequence[Optimizer]) -> Arrival:
         new = self.tensors.describe_new()
@@ -132,7 +154,8 @@ class RankModel:
             return DigestWeights(self.tensors.digest(self._kernels))
         if isinstance(order, ListOptimizerState):
             self._optimizer_transfer = OptimizerTransfer(optimizers, self.tensors.living, companions)
-            return ListOptimizerState(self._optimizer_transfer.describe())
+            of_loop = self._loop.describe(self._changed_buffers.list_unrepeatable(optimizers)) if self._is_alone else []
+            return ListOptimizerState([*self._optimizer_transfer.describe(), *of_loop])
         with self._copying:
             self._copy(optimizers, written, order, memory)
         return None
@@ -152,10 +175,12 @@ class RankModel:
                     self._changed_buffers.heal(optimizers)
             case WriteState():
                 (self._optimizer_transfer or self._changed_buffers).write(memory, order.offsets)
+                self._loop.write(memory, order.offsets)
             case RestoreStatistics():
                 self._buffers.restore_statistics(order.buffers)
             case ReadState() if self._optimizer_transfer is not None:
                 self._optimizer_transfer.read(memory, order.offsets)
+                self._loop.read(memory, order.offsets)
             case ReadState():
                 self._changed_buffers.find_once(optimizers)
                 self._changed_buffers.read(memory, order.offsets)

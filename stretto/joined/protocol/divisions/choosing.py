@@ -38,6 +38,8 @@ def settle_division(config: RunConfig, participants: Sequence[Participant]) -> C
         )
     if wanted == "auto" and not recipe.checkpoint and any(map(_resumes_divided_epochs, participants)):
         return Choice(EPOCHS, because(Cause.DIVIDED_LAST_RUN))
+    if config.machines == 1:
+        return Choice(choice.division)
     if wanted == "auto" and (cause := _find_obstacle(participants, config.machines)):
         return Choice(EPOCHS, because(cause))
     if recipe.micro_batches * recipe.slices < 2:

@@ -30,6 +30,8 @@ def begin_trial(config: RunConfig, state: RunState, participants: Sequence[Parti
     data = first.report.data
     if config.options.divide != "auto" or config.division == EPOCHS or state.has_begun or data.recipe.checkpoint:
         return None
+    if config.machines == 1:
+        return None
     changes_loop = config.division == SLICES or not data.recipe.framework
     # A framework may have divided these steps already. Workers that have loaded ahead hide the time of their data.
     is_divided = data.recipe.framework and (data.recipe.is_known or data.recipe.micro_batches > 1)

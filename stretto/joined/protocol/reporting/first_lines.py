@@ -17,6 +17,9 @@ from stretto.joined.protocol.run_state import RunConfig
 def describe_start(plan: Plan, config: RunConfig, weights: int) -> Iterator[Detail | str]:
     """Yield that line, its details, and any warning."""
     division = division_of(config)
+    if config.machines == 1 and plan.is_exact:
+        yield f"one machine trains {weights:,} weights. After a crash, its script continues from the last save"
+        return
     first = plan.participants[0].report
     words = division.describe(first)
     present = len(plan.participants)

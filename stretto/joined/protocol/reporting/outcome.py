@@ -6,8 +6,9 @@ from typing import Final
 
 from stretto.hooks.shared.reasons import Cause
 from stretto.joined.protocol.agreement import has_too_many_machines
-from stretto.joined.protocol.divisions import EpochTally, StepTally, division_of
-from stretto.joined.protocol.reporting.sync_modes import describe_model
+from stretto.joined.protocol.divisions import EpochTally, StepTally, division_of, sync_mode_of
+from stretto.joined.protocol.reporting.reasons import explain
+from stretto.joined.protocol.reporting.sync_modes import describe_model, find_deviation
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Status
 
@@ -22,6 +23,10 @@ def describe_tally(tally: EpochTally | StepTally, final: Status | None, state: R
         if final is not None and config.options.divide == "auto":
             line += "; the steps were not shared, so the model differs from that of one machine"
         return f"{line}; at first, the machines trained the same batches" if state.inputs.was_equal else line
+    if config.machines == 1 and sync_mode_of(config, state).is_synchronous:
+        line = f"one machine has made {tally.steps:,} steps"
+        deviation = find_deviation(state)
+        return f"{line}, but the model is not quite the script's own: {explain(deviation)}" if deviation else line
     line = _describe_steps(tally, state)
     return line if final is None else f"{line}; {describe_model(state, config)}"
 

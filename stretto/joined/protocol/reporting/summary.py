@@ -65,6 +65,8 @@ def _describe_early_stops(statuses: Sequence[Status], state: RunState) -> Iterat
 
 def _name_holders(final: Status, holders: Sequence[Status], finished: Sequence[Status], config: RunConfig) -> str:
     steps = _steps(final.global_step)
+    if config.machines == 1:
+        return f"the training has finished after {steps}"
     if len(holders) == config.machines:
         have_same_steps = all(status.global_step == final.global_step for status in holders)
         where = "each" if have_same_steps else f"machine {final.machine}"

@@ -31,6 +31,9 @@ _ROUND_SECONDS: Final = 180.0
 _REPAIRING: Final = 0.1
 """The part of the time that such rounds may take if each must average all weights, as among unlike GPUs."""
 _MIN_STEPS: Final = 2
+# One machine needs rounds only to save. Before a stop, it asks its rank for one.
+_SECONDS_ALONE: Final = 5.0
+_MAX_STEPS_ALONE: Final = 256
 
 
 class AllReduce:
@@ -86,6 +89,8 @@ class AllReduce:
     def steps_to_next_round(self, state: RunState, plan: Plan, weights: Weights) -> int:
         """The run can be saved only in a round, so long steps get more rounds."""
         step = max((one.report.step_seconds for one in plan.participants if one.machine in plan.weights), default=0.0)
+        if step and weights.config.machines == 1 and plan.participants[0].report.data.recipe.ranks == 1:
+            return max(_MIN_STEPS, min(_MAX_STEPS_ALONE, int(_SECONDS_ALONE / step)))
         seconds = max(_ROUND_SECONDS, state.all_reduce.seconds.get(EXACT, 0.0) / _REPAIRING)
         return MIN_INTERVAL if step * MIN_INTERVAL <= seconds else max(_MIN_STEPS, int(seconds / step))
 

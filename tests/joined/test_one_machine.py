@@ -1,0 +1,181 @@
+"""A run of one machine gets the bits of the script alone, also through crashes. This file is also that script."""
+
+import ast
+import copy
+import os
+import random
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from support import forked
+from test_joined_runs import join as join
+from test_parked_weights import large_model as large_model
+from torch import nn
+from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
+from torch.utils.data import DataLoader
+
+from stretto.hooks.shared.torch_internals import innermost_dispatch_mode
+from stretto.joined.machine.script import RunningScript
+
+pytestmark = [pytest.mark.network, pytest.mark.slow]
+RESTART = "starts again from the last save"
+CRASHES = (17, 43, 71)
+KEEPERS = {
+    "state": lambda model: copy.deepcopy(model.state_dict()),
+    "clones": lambda model: {key: x.cpu().clone().detach() for key, x in model.state_dict().items()},
+    "module": copy.deepcopy,
+}
+
+
+class Model(nn.Module):
+    """Its loss compares the samples of a batch, and one of its buffers is no statistic of a norm."""
+
+    def __init__(self):
+        super().__init__()
+        self.layers = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Dropout(0.2), nn.Linear(8, 8))
+        self.register_buffer("center", torch.zeros(8))
+
+    def forward(self, x):
+        output = self.layers(x)
+        if self.training:
+            self.center.lerp_(output.detach().mean(0), 0.1)
+        return {"loss": nn.functional.cross_entropy((output - self.center) @ x.T, torch.arange(len(x)))}
+
+
+def crash_once(step, crashes):
+    if step in crashes and not (mark := Path(f"crashed-{step}")).exists():
+        os.mkfifo(mark)  # (no hook follows that)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def plain(model, data, crashes, keeper="state", accumulate=1, bug=None):
+    """Four epochs of 20 steps. The second one has the best score."""
+    average = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.99))
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 30)
+    loader = DataLoader(data, 8 // accumulate, shuffle=True)
+    losses, scores = [], []
+    for epoch in range(4):
+        model.train()
+        for number, x in enumerate(loader, 1):
+            loss = model(x * random.uniform(0.9, 1.1))["loss"]
+            assert innermost_dispatch_mode() is None and scheduler.last_epoch != bug
+            loss.backward()
+            losses.append(loss.item())
+            if not number % accumulate:
+                optimizer.step()
+                optimizer.zero_grad()
+                scheduler.step()
+                average.update_parameters(model)
+                crash_once(scheduler.last_epoch, crashes)
+        model.eval()
+        with torch.no_grad():
+            scores.append(model(data)["loss"].item() + 100 * (epoch != 1))
+        if scores[-1] == min(scores):
+            best = KEEPERS[keeper](model)
+    return best.state_dict() if keeper == "module" else best, average.state_dict(), losses, scores
+
+
+def trainer(model, data, crashes):
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+
+    class Crash(TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            crash_once(state.global_step, crashes)
+
+    arguments = TrainingArguments(
+        per_device_train_batch_size=4,
+        gradient_accumulation_steps=2,
+        num_train_epochs=4,
+        learning_rate=0.01,
+        save_strategy="no",
+        use_cpu=True,
+        disable_tqdm=True,
+    )
+    Trainer(model, arguments, train_dataset=[{"x": x} for x in data], callbacks=[Crash()]).train()
+
+
+def lightning(model, data, crashes):
+    from lightning import LightningModule, Trainer
+
+    class Task(LightningModule):
+        def training_step(self, x):
+            return self.model(x)["loss"]
+
+        def on_train_batch_end(self, *_):
+            crash_once(self.global_step, crashes)
+
+        def configure_optimizers(self):
+            return torch.optim.Adam(self.parameters(), 0.01)
+
+    (task := Task()).model = model
+    quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
+    Trainer(max_epochs=4, accelerator="cpu", **quiet).fit(task, DataLoader(data, 8, shuffle=True))
+
+
+def train(loop, machine, crashes=(), **arguments):
+    torch.manual_seed(0)
+    random.seed(0)
+    model = Model()
+    kept = globals()[loop](model, torch.randn(160, 8), crashes, **arguments)
+    torch.save((model.state_dict(), kept), f"{machine}.pt")
+
+
+@pytest.fixture(autouse=True)
+def rounds_by_steps(monkeypatch):
+    monkeypatch.setattr("stretto.joined.protocol.sync.all_reduce._SECONDS_ALONE", 1e9)
+    monkeypatch.setattr("stretto.joined.protocol.sync.all_reduce._MAX_STEPS_ALONE", 9)
+
+
+def compare(join, loop, crashes, **arguments):
+    words = [sys.executable, __file__, loop, "alone", *(f"{name}={value!r}" for name, value in arguments.items())]
+    assert forked.ForkedPopen(words).wait() == 0
+    ended = join(loop, machines=1, file=__file__, shows_all=False, crashes=crashes, **arguments)
+    assert ended.code == 0
+    torch.testing.assert_close(ended.saved(0), ended.saved("alone"), rtol=0, atol=0)
+    assert "after 80 steps. It matches" in ended.said and "wrong best model" not in ended.said
+    return ended.said
+
+
+def test_one_machine_offers_no_gradients_and_tests_no_loss(join, monkeypatch):
+    monkeypatch.delattr("stretto.hooks.script.link.connection.MachineConnection.offer")
+    assert RESTART not in compare(join, "plain", ())
+
+
+@pytest.mark.parametrize("arguments", [{}, {"keeper": "clones", "accumulate": 2}, {"keeper": "module"}], ids=str)
+def test_a_loop_keeps_its_best_weights_its_average_and_its_numbers_through_three_crashes(join, arguments):
+    assert compare(join, "plain", CRASHES, **arguments).count(RESTART) == 3
+
+
+@pytest.mark.parametrize(("loop", "package"), [("trainer", "transformers.trainer"), ("lightning", "lightning")])
+def test_a_framework_keeps_its_weights_through_three_crashes(join, loop, package):
+    pytest.importorskip(package)
+    assert compare(join, loop, CRASHES).count(RESTART) == 3
+
+
+@pytest.mark.usefixtures("large_model")
+def test_a_crash_inside_a_round_goes_back_to_the_last_copy(join, monkeypatch):
+    def digest_weights(script, digest=RunningScript.digest_weights):
+        if script.global_step > 45 and not script.predecessors:
+            script._command.kill()
+        return digest(script)
+
+    monkeypatch.setattr(RunningScript, "digest_weights", digest_weights)
+    assert compare(join, "plain", ()).count(RESTART) == 1
+
+
+@pytest.mark.parametrize(("options", "restarts"), [((), 1), (("--restarts=0",), 0)])
+def test_an_error_that_comes_back_ends_the_run(join, options, restarts):
+    ended = join("plain", *options, machines=1, file=__file__, bug=33)
+    assert ended.code == 1 and ended.said.count(RESTART) == restarts and "AssertionError" in ended.said
+
+
+if __name__ == "__main__":
+    if sys.argv[2] != "alone":
+        from stretto.hooks.install import install
+
+        install()  # (a fork runs no sitecustomize)
+    train(*sys.argv[1:3], **{name: ast.literal_eval(value) for name, value in (x.split("=") for x in sys.argv[3:])})
