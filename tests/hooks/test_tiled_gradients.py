@@ -104,11 +104,13 @@ def test_a_sum_in_memory_has_the_bits_of_one_over_the_network(machines, compiled
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("twist", ["", "unused here", "no tokens", "not compiled"])
+@pytest.mark.parametrize("twist", ["", "unused here", "one memory", "no tokens", "not compiled"])
 def test_a_granted_sum_has_the_bits_and_the_norm_of_an_ordered_one(twist):
     own, expected, *others = (make_parameters(seed, torch.float32)[:-2] for seed in (0, 0, 1, 2))
     if twist == "unused here":
         own[3].grad = expected[3].grad = None
+    for parameters in (own, expected, *others) if twist == "one memory" else ():
+        parameters[6].grad = parameters[4].grad.detach()
     weight = 0.0 if twist == "no tokens" else 0.7
     granted, ordered = Payload(own, 32, compiled=twist != "not compiled"), Payload(expected, 32)
     first, last = (Payload(other, 32).write(0.3) for other in others)

@@ -38,7 +38,7 @@ class OfferingRank:
         shared = SharedMemory()
         offset, self._memory = shared.grow(8 * sum(p.numel() + 2 for p in weights))
         grants = Grants(shared.file)
-        grants.map_summands([(shared.file, offset)])
+        grants.map_summands([(shared.file, offset)] * is_local)
         os.close(shared.file)
         self._optimizer = torch.optim.SGD(weights)
         training = Mock(deviation=None, **{"recipe.generates": False})

@@ -70,9 +70,9 @@ class Grants:
         self._grant = None if self.own is None else grant
         self._layout = layout
 
-    @property
-    def has_grant(self) -> bool:
-        return self._grant is not None
+    def has_grant(self, layout: object) -> bool:
+        """Equal on all copies of the last sum."""
+        return self._grant is not None and layout == self._layout
 
     def find_grant(self, layout: object) -> Grant | None:
         """Return the grant if this rank may write now. A slower copy may still be reading the last gradients."""

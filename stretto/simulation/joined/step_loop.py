@@ -164,7 +164,7 @@ class StepLoop:
         seconds = self._work[-1].seconds
         tiles = (self._training.tiles,)
         overlap = None
-        sends_early = self._toy.sends_early and not (self._origin or command.grants.has_grant)
+        sends_early = self._toy.sends_early and not (self._origin or command.grants.has_grant(tiles))
         if sends_early and (foreseen := controller.work.foresee_contribution()):
             # Now and then, a gradient changes after it was sent.
             is_final = (step + command.machine) % _CHANGES_EVERY > 0

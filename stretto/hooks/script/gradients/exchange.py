@@ -100,10 +100,10 @@ class GradientExchange:
         if (contribution := self._controller.work.foresee_contribution()) is None:
             return
         grants = self._connect().grants
-        if grants.has_grant and all(p.is_cpu for p in parameters_of(self._optimizers)):
-            return  # A thread would only take a core from the pass, and need checksums.
+        if grants.summands and all(p.is_cpu for p in parameters_of(self._optimizers)):
+            return  # For a sum in memory, a thread would only take a core from the pass, and need checksums.
         tiled = TiledGradients(self._optimizers, self._kernels)
-        if (grant := grants.find_grant(tiled.layout)) is None and grants.has_grant:
+        if (grant := grants.find_grant(tiled.layout)) is None and grants.has_grant(tiled.layout):
             return  # The other copies make no early offer.
         if len(tiled.tiles) > 1 and all(p.is_leaf and has_addresses(p.device) for p in tiled.parameters):
             offer = contribution.to_message(
@@ -167,12 +167,11 @@ class GradientExchange:
                 assert isinstance(order, ReadGradients)
                 tiled.read(memory, order, connection.map_summands(order.summands))
 
-        with grants.awaiting_sum(offer):
+        with connection.closing_on_error(), grants.awaiting_sum(offer):
             answer = connection.offer(offer, obey)
             if answer.factor is not None:
                 begun = time.monotonic()
-                with connection.closing_on_error():
-                    tiled.read_granted(grants.summands, grants.own, answer.factor)
+                tiled.read_granted(grants.summands, grants.own, answer.factor)
                 self._read_seconds = time.monotonic() - begun
         grants.accept(answer.grant, tiled.layout)
         return answer

@@ -7,7 +7,7 @@ from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from ctypes import CDLL
 from functools import cached_property, reduce
-from itertools import chain
+from itertools import chain, pairwise
 from typing import Final, NamedTuple
 from zlib import crc32
 
@@ -157,7 +157,7 @@ class TiledGradients:
         """Write all buckets exactly. Compiled code takes the norm in the same pass."""
         orders = self.exact_orders
         buckets = [bucket for order in orders if weight and (bucket := self._compile_for(order)) is not None]
-        if len(buckets) < len(orders):
+        if len(buckets) < len(orders) or _share_memory([p.grad for p in self.parameters if p.grad is not None]):
             for order in orders:
                 self.write(memory, order, weight, has_samples=has_samples)
             return
@@ -277,6 +277,12 @@ class TiledGradients:
         """Return where a bucket is encoded."""
         device = self._weights[pieces.flat[-1].tensor - 1].device
         return device if has_addresses(device) else _CPU
+
+
+def _share_memory(gradients: Sequence[Tensor]) -> bool:
+    """Autograd gives both parameters of ``a.T + b.T`` one gradient. A sum in place would add to it twice."""
+    spans = sorted((x.data_ptr(), x.nbytes) for x in gradients if x.numel())
+    return any(start + nbytes > following for (start, nbytes), (following, _) in pairwise(spans))
 
 
 def _split(raw: Tensor, precision: Precision, pieces: BucketPieces) -> Iterable[tuple[TensorTiles, Tensor]]:

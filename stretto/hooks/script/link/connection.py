@@ -132,12 +132,8 @@ class MachineConnection:
     def _converse(self, arrival: Message, obey: _Obey) -> Resume | Proceed:
         self._is_waiting = True
         try:
-            return self._follow_orders(arrival, obey)
-        except RetryElsewhere:
-            raise
-        except BaseException:
-            self._connection.close()
-            raise
+            with self.closing_on_error():
+                return self._follow_orders(arrival, obey)
         finally:
             self._is_waiting = False
 
@@ -159,6 +155,8 @@ class MachineConnection:
         """A script that catches an exception from inside is no longer in step with the run."""
         try:
             yield
+        except RetryElsewhere:
+            raise
         except BaseException:
             self._connection.close()
             raise

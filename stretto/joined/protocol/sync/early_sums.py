@@ -29,14 +29,13 @@ class EarlySum:
     Attributes:
         offsets: where the sum is; None unless it is complete.
         final_offers: by machine, those that have come with it.
-        tail: the seconds of the sum after the rank's last bucket, which the rank cannot measure.
+        tail: the seconds of the sum after the final offer, which the rank cannot measure.
     """
 
     def __init__(self, host: Host, script: Script | None, tiles: Sequence[TileLayout]) -> None:
         self._host = host
         self._script = script
         self._tiles = tuple(tiles)
-        self._released_at: float | None = None
         self._offered_at: float | None = None
         self.offsets: list[int] | None = None
         self.final_offers: dict[int, Gradients] = {}
@@ -45,10 +44,10 @@ class EarlySum:
     def run(self, gradients: GradientBuffer, precision: Precision, machines: int) -> None:
         """All machines call it together."""
         found = gradients.all_reduce(self._script, self._tiles, precision, machines, self._fetch_offer)
-        if self._released_at is None or self._offered_at is None:
+        if self._offered_at is None:
             release(self._script)
         else:
-            self.tail = Overlap(self._offered_at - self._released_at, self._host.now() - self._offered_at)
+            self.tail = Overlap(0.0, self._host.now() - self._offered_at)
         if found is not None:
             self.offsets = found.offsets
             offers = (decode_msgpack(zlib.decompress(raw), tuple[int, Gradients]) for raw in found.attachments)
@@ -57,7 +56,6 @@ class EarlySum:
     def _fetch_offer(self) -> bytes:
         if (script := self._script) is None:
             return b""
-        self._released_at = self._host.now()
         release(script)
         script.wait(_PATIENCE_SECONDS)
         self._offered_at = self._host.now()
