@@ -42,6 +42,7 @@ from stretto.joined.launcher import (
 )
 from stretto.joined.result import collecting, preparing
 from stretto.joined.result.places import check_place, folder_of
+from stretto.joined.strategy_option import check_strategy
 from stretto.launch.cluster_file import DEFAULT_PORT
 from stretto.launch.display import Display
 from stretto.launch.hosts import launcher
@@ -279,11 +280,7 @@ def _check_command(command: tuple[str, ...], *, runs_here: bool) -> None:
 
 
 def _make_launch(command: tuple[str, ...], given: dict[str, Any]) -> Launch:
-    strategy = None
-    if given["strategy"] is not None:
-        from stretto.joined.strategy import check_strategy  # noqa: PLC0415  (imports torch)
-
-        strategy = check_strategy(given["strategy"])
+    strategy = None if given["strategy"] is None else check_strategy(given["strategy"])
     if (factor := given["lr_factor"]) is not None and not 0 < factor < math.inf:
         raise UsageError(f"--lr-factor {factor:g}: give a number above 0; 1 keeps the script's learning rates")
     if (limit := given["backup_limit"]) is not None and not 0 < limit < math.inf:

@@ -10,6 +10,9 @@ import threading
 import time
 from typing import Final
 
+if __name__ == "__main__":
+    gc.disable()  # Until main(). The imports leave little garbage, and looking for it would take a fifth of their time.
+
 import torch
 
 from stretto.core.decoding import decode_json
@@ -94,6 +97,7 @@ def main(launch: Launch) -> int:
     """Take part in the run that the environment describes, and return the exit code."""
     stop = _Stop()
     gc.freeze()  # (a collection of what PyTorch has imported would stall all machines for a fifth of a second)
+    gc.enable()
     adopt_orphans(True)
     connection = Connection(launch.machines)
     if launch.threads is None:
