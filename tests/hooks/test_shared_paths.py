@@ -181,3 +181,17 @@ def test_a_copy_gives_up_its_large_versions_once_the_run_has_moved_on(run, machi
     for number, expected in (2, "11"), (3, "11"), (4, "01"):
         machines[1].prune(number)
         assert run(1, f"assert open('large').read(1) + open('small').read() == {expected!r}") == "."
+
+
+def test_a_copy_reads_its_own_version_under_any_name(run, tmp_path):
+    (tmp_path / "latest").symlink_to("model")
+    (tmp_path / "here").symlink_to(".")
+    assert run(0, "save('model', me)") + run(1, "save('model', me)") == ".."
+    for name in ("latest", "here/model", b"./model"):
+        assert run(1, f"assert open({name!r}).read() == me") == "."
+
+
+def test_reading_a_file_that_no_copy_has_written_does_not_resolve_its_path(run, tmp_path):
+    (tmp_path / "data").write_text("old")
+    assert run(0, "save('model'); os.path.realpath = None") == "."
+    assert run(0, "assert os.path.exists('data') and open('data').read() == 'old'") == "."

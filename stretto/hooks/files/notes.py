@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from zlib import crc32
 
 from .config import SharingConfig
 
@@ -83,6 +84,17 @@ class Notes:
     def _file_of(self, path: Path) -> Path:
         return self.folder / f"{Note(str(path)).key}.json"
 
+    def _mark_of(self, last_name: str) -> str:
+        """Return the file that exists once a path with this last part has a note."""
+        return f"{self.folder}/name-{crc32(os.fsencode(last_name))}"
+
+    def may_have(self, name: object) -> bool:
+        """Return False if the real path of a name has no note. That is much faster than finding this path."""
+        if not isinstance(name, (str, bytes, os.PathLike)):
+            return False
+        last = os.path.basename(os.fsdecode(name))
+        return last in ("", ".", "..") or os.access(self._mark_of(last), os.F_OK) or os.path.islink(name)
+
     def has(self, path: Path) -> bool:
         """This needs no lock."""
         return os.path.lexists(self._file_of(path))
@@ -94,6 +106,7 @@ class Notes:
         return [Note(**json.loads(file.read_bytes())) for file in self.folder.glob("*.json")]
 
     def save(self, note: Note) -> None:
+        Path(self._mark_of(note.path.name)).touch()
         self._write(self._file_of(note.path), json.dumps(vars(note)))
 
     @contextmanager

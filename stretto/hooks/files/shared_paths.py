@@ -120,10 +120,14 @@ class SharedPaths:
         named = {key: self._find_own(kwargs[key]) for key in ("f", "filename") if key in kwargs}
         return proceed(*map(self._find_own, args[:1]), *args[1:], **kwargs | named)
 
+    def _find_noted(self, name: object) -> Path | None:
+        """Return the real path, if it has a note. Imports and datasets read thousands of files that have none."""
+        path = self._find_result(name, follows_link=True) if self._notes.may_have(name) else None
+        return path if path is not None and self._notes.has(path) else None
+
     def _find_own(self, name: Any) -> Any:
         """Return the name under which this copy reads a file."""
-        path = self._find_result(name, follows_link=True)
-        if path is None or not self._notes.has(path):
+        if (path := self._find_noted(name)) is None:
             return name
         with self._turn():
             return self._find_readable(path) or name
@@ -142,8 +146,7 @@ class SharedPaths:
 
     def _find_size(self, name: object, actual: int) -> int | None:
         """Return the size that an existing file has for this copy; None for a log that it has yet to begin."""
-        path = self._find_result(name, follows_link=True)
-        if path is None or not self._notes.has(path):
+        if (path := self._find_noted(name)) is None:
             return actual
         with self._turn():
             note = self._notes.read(path)
@@ -169,9 +172,11 @@ class SharedPaths:
     # Writing
 
     def _open(self, proceed: Function, /, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        path = None if kwargs.get("opener") else self._find_result(file, follows_link=True)
+        if kwargs.get("opener") or "x" in mode:
+            return proceed(file, mode, *args, **kwargs)
         writes = "w" in mode or "a" in mode
-        if path is None or "x" in mode or not (_is_replaceable(path) if writes else self._notes.has(path)):
+        path = self._find_result(file, follows_link=True) if writes else self._find_noted(file)
+        if path is None or (writes and not _is_replaceable(path)):
             return proceed(file, mode, *args, **kwargs)
         with self._turn():
             if writes:
