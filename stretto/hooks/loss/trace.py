@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import cache
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -128,6 +129,8 @@ class Trace:
         """Call it after each operation."""
         try:
             self.mark_graph()
+            if _is_arithmetic(operation) and not any(map(self._may_have_record, (*args, *kwargs.values()))):
+                return  # An optimizer makes thousands of these.
             arguments = name_arguments(operation, args, kwargs)
             inputs = [x for x in tree_leaves(list(arguments.values())) if isinstance(x, Tensor)]
             self._follow(
@@ -263,6 +266,11 @@ class Trace:
             return call.arguments.get("max") is None and bool(call.arguments["min"] <= 1)
         return call.name in ("sum", "to_copy", "clone", "mul", "div") and len(call.inputs) == 1
 
+    def _may_have_record(self, x: object) -> bool:
+        if isinstance(x, Tensor):
+            return _is_dense(x) and x.untyped_storage() in self._records
+        return isinstance(x, (list, tuple))
+
     def _find(self, x: Tensor) -> _Record:
         return (self._records.get(x.untyped_storage()) if _is_dense(x) else None) or _Record()
 
@@ -282,6 +290,11 @@ class Trace:
 
 def _is_dense(x: Tensor) -> bool:
     return has_storage(x) and not x.is_nested and x.numel() > 0
+
+
+@cache
+def _is_arithmetic(operation: Any) -> bool:
+    return torch.Tag.pointwise in operation.tags and torch.Tag.nondeterministic_seeded not in operation.tags
 
 
 def _is_view(call: Operation) -> bool:

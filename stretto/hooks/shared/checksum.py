@@ -14,14 +14,18 @@ import torch
 from torch import Tensor
 
 from .dtypes import byte_view
+from .optional_numpy import HAS_NUMPY, np
+from .torch_internals import without_dispatch_modes
 
 _ROW: Final = 4096
+_FACTORS: Final = shake_128().digest(8 * _ROW)
 _WORD_DTYPES: Final = {1: torch.int8, 2: torch.int16}
 _ROWS_AT_ONCE_ON_CPU: Final = 64
 """This many rows fit into the processor's cache."""
 _ROWS_AT_ONCE_ON_GPU: Final = 1024
 
 
+@without_dispatch_modes()  # (the test of the loss would follow each operation, which takes far longer than they do)
 def checksum(x: Tensor) -> int:
     """Return 32 bits that depend on each element and on its position.
 
@@ -33,7 +37,9 @@ def checksum(x: Tensor) -> int:
         return crc32(str([checksum(part) for part in inner.values()]).encode())
     if not x.numel():
         return 0
-    return crc32(array("q", _sum_rows(byte_view(x).view(_WORD_DTYPES.get(x.itemsize, torch.int32))).tolist()))
+    words = byte_view(x).view(_WORD_DTYPES.get(x.itemsize, torch.int32))
+    suits_numpy = HAS_NUMPY and type(words) is Tensor and words.is_cpu and words.data_ptr()
+    return crc32(array("q", _sum_rows_with_numpy(words) if suits_numpy else _sum_rows(words).tolist()))
 
 
 def _sum_rows(words: Tensor) -> Tensor:
@@ -42,6 +48,16 @@ def _sum_rows(words: Tensor) -> Tensor:
     blocks = [*words[:whole].view(-1, _ROW).split(at_once), words[None, whole:]]
     factors = _factors(words.device)
     return torch.cat([block.long().mul_(factors[: block.shape[1]]).sum(1) for block in blocks])
+
+
+def _sum_rows_with_numpy(words: Tensor) -> list[int]:
+    """Return the same sums in a quarter of the time. After ``numpy()``, the storage could never be resized again."""
+    memory = memoryview((c_char * words.nbytes).from_address(words.data_ptr()))
+    values = np.frombuffer(memory, f"i{words.itemsize}")
+    factors = np.frombuffer(_FACTORS, np.int64)
+    whole = len(values) // _ROW * _ROW
+    blocks = (values[:whole].reshape(-1, _ROW), values[None, whole:])
+    return [total for block in blocks for total in np.einsum("ij,j->i", block, factors[: block.shape[1]]).tolist()]
 
 
 class Checksums:
@@ -96,4 +112,4 @@ def inner_tensors(x: Tensor) -> dict[str, Tensor]:
 
 @cache
 def _factors(device: torch.device) -> Tensor:
-    return torch.frombuffer(bytearray(shake_128().digest(8 * _ROW)), dtype=torch.int64).to(device)
+    return torch.frombuffer(bytearray(_FACTORS), dtype=torch.int64).to(device)

@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.nn.parameter import Parameter, is_lazy
 
 from .checksum import checksum, inner_tensors
-from .torch_internals import has_storage, local_tensor
+from .torch_internals import has_storage, local_tensor, without_dispatch_modes
 from .unrecorded import unrecorded
 
 _SAMPLE_NUMEL: Final = 1 << 16
@@ -33,6 +33,7 @@ def plain_parts(name: str, x: Tensor) -> Iterator[tuple[str, Tensor]]:
 
 
 @unrecorded
+@without_dispatch_modes()
 def fingerprint(x: Tensor, numel: int = _SAMPLE_NUMEL) -> list[int]:
     """Return checksums of evenly spaced elements, so that a large frozen model costs little; none if unreadable."""
     try:

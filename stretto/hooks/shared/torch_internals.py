@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any, Final
 
 import torch
@@ -166,6 +166,13 @@ def remove_function_mode(mode: object) -> None:
 def without_modes() -> Iterator[None]:
     """Inside, no mode and no ``__torch_function__`` sees this thread's operations."""
     with torch._C.DisableTorchFunction(), _python_dispatch._disable_current_modes():
+        yield
+
+
+@contextmanager
+def without_dispatch_modes() -> Iterator[None]:
+    """Inside, no ``TorchDispatchMode`` sees this thread's operations. Subclasses of ``Tensor`` work as usual."""
+    with _python_dispatch._disable_current_modes() if torch._C._len_torch_dispatch_stack() else nullcontext():
         yield
 
 
