@@ -7,8 +7,8 @@ from collections.abc import Collection
 from ..settings import Settings
 from ..shared.features import Feature
 from ..shared.reasons import Cause, Reason
-from ..shared.recipes import BATCHES, Recipe
-from .divisions import FEATURES, RankDivision, choose_division, choose_later_division
+from ..shared.recipes import Recipe
+from .divisions import FEATURES, RankDivision, begins_alone, choose_division, choose_later_division
 
 
 class ScriptTraining:
@@ -30,7 +30,7 @@ class ScriptTraining:
         self.division = self.wanted_division
         self._division_of_run: RankDivision | None = None
         self.is_run_by_trainer = False
-        self.is_alone = settings.machines == 1 and settings.all_reduces and settings.division in ("", BATCHES)
+        self.is_alone = begins_alone(settings)
         self._deviation: Reason | None = None
         self._lack_of_state: Reason | None = None
 

@@ -183,6 +183,9 @@ class Notices:
     def on_round(self, before: RunState, plan: Plan, config: RunConfig, speeds: Mapping[int, float]) -> None:
         self._next_notice = _FIRST_NOTICE_SECONDS
         state = plan.state
+        if config.machines == 1 and plan.admitted:
+            self._say(f"the script has replayed its finished steps, and trains on after step {state.global_step:,}")
+            return
         if before.round and state.leader not in (None, before.leader):
             self._say(f"machine {self._name(state.leader)} leads from now on, so its files are the result")
         division = division_of(config)
