@@ -27,21 +27,23 @@ KEEPERS = {
     "state": lambda model: copy.deepcopy(model.state_dict()),
     "clones": lambda model: {key: x.cpu().clone().detach() for key, x in model.state_dict().items()},
     "module": copy.deepcopy,
+    "in place": lambda model: [torch.empty(x.shape).copy_(x) for x in model.state_dict().values()],
 }
 
 
 class Model(nn.Module):
-    """Its loss compares the samples of a batch, and one of its buffers is no statistic of a norm."""
+    """Its loss compares the samples of a batch, and two of its buffers are no statistics of a norm."""
 
     def __init__(self):
         super().__init__()
         self.layers = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Dropout(0.2), nn.Linear(8, 8))
         self.register_buffer("center", torch.zeros(8))
+        self.register_buffer("calls", torch.zeros(()), persistent=False)
 
     def forward(self, x):
         output = self.layers(x)
         if self.training:
-            self.center.lerp_(output.detach().mean(0), 0.1)
+            self.center.lerp_(output.detach().mean(0), 1 / self.calls.add_(1))
         return {"loss": nn.functional.cross_entropy((output - self.center) @ x.T, torch.arange(len(x)))}
 
 
@@ -51,12 +53,12 @@ def crash_once(step, crashes):
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-def plain(model, data, crashes, keeper="state", accumulate=1, bug=None):
+def plain(model, data, crashes, keeper="state", accumulate=1, bug=None, workers=0):
     """Four epochs of 20 steps. The second one has the best score."""
     average = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.99))
     optimizer = torch.optim.Adam(model.parameters(), 0.01)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 30)
-    loader = DataLoader(data, 8 // accumulate, shuffle=True)
+    loader = DataLoader(data, 8 // accumulate, shuffle=True, num_workers=workers)
     losses, scores = [], []
     for epoch in range(4):
         model.train()
@@ -145,7 +147,9 @@ def test_one_machine_offers_no_gradients_and_tests_no_loss(join, monkeypatch):
     assert RESTART not in compare(join, "plain", ())
 
 
-@pytest.mark.parametrize("arguments", [{}, {"keeper": "clones", "accumulate": 2}, {"keeper": "module"}], ids=str)
+@pytest.mark.parametrize(
+    "arguments", [{}, {"keeper": "clones", "accumulate": 2}, {"keeper": "module", "workers": 1}], ids=str
+)
 def test_a_loop_keeps_its_best_weights_its_average_and_its_numbers_through_three_crashes(join, arguments):
     assert compare(join, "plain", CRASHES, **arguments).count(RESTART) == 3
 
@@ -165,6 +169,21 @@ def test_a_crash_inside_a_round_goes_back_to_the_last_copy(join, monkeypatch):
 
     monkeypatch.setattr(RunningScript, "digest_weights", digest_weights)
     assert compare(join, "plain", ()).count(RESTART) == 1
+
+
+def test_a_crash_inside_the_copy_of_the_optimizer_state_goes_back_to_the_copy_before(join, monkeypatch):
+    def copy_state(script, offsets, *, writes, copy=RunningScript.copy_state):
+        if script.global_step > 45 and not script.predecessors:
+            script._command.kill()
+        copy(script, offsets, writes=writes)
+
+    monkeypatch.setattr(RunningScript, "copy_state", copy_state)
+    assert compare(join, "plain", ()).count(RESTART) == 1
+
+
+def test_best_weights_that_no_save_has_are_reported(join):
+    said = join("plain", machines=1, file=__file__, shows_all=False, crashes=(71,), keeper="in place").said
+    assert "into tensors that were not saved" in said and "It matches" not in said
 
 
 @pytest.mark.parametrize(("options", "restarts"), [((), 1), (("--restarts=0",), 0)])

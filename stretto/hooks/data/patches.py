@@ -103,6 +103,9 @@ class _Patches:
         return (is_indexed and seat.streams.keeps_all) or seat.controller.training.is_alone
 
     def _iterate(self, original: Callable[..., Any], loader: DataLoader[Any]) -> Any:
+        seat = self._loaders.seat
+        if seat.controller.training.is_alone:
+            seat.streams.before_pass(self._loaders.sources.of(loader).number, seat.controller.counter.global_step)
         if loader not in self._prepared:
             return self._loaders.iterate(loader, partial(original, loader))
         if self._loaders.sources.of(loader).rest is not None:

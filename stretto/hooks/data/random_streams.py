@@ -29,6 +29,7 @@ from ..shared.torch_internals import count_ranks
 from ..step.training import ScriptTraining
 from .thread_generator import ThreadGenerator
 
+_KEPT_PASSES: Final = 3
 _WORD: Final = 1 << 32
 _MARK: Final = 0x5374
 """The upper half of the common seeds. It shows that a restored state comes from a joined run."""
@@ -124,6 +125,9 @@ class RandomStreams:
         self._parked: tuple[Any, Any] = None, None
         """Meanwhile, the script's state of Python's generator, and its bit generator of NumPy."""
         self._locks: dict[int, threading.RLock] = {}
+        self.passes: dict[int, tuple[int, Tensor]] = {}
+        """By loader, the step after which its latest pass has begun, and the state of PyTorch's CPU generator then."""
+        self.saved_passes: dict[int, tuple[int, Tensor | None]] = {}
 
     @property
     def _lock(self) -> threading.RLock:
@@ -188,6 +192,18 @@ class RandomStreams:
         """The first sync point may end the steps that all machines compute in full."""
         if self._postponed is not None and not (self.keeps_all or self.is_common()):
             self._seed(self._postponed)
+
+    def before_pass(self, loader: int, step: int) -> None:
+        """Let a replay of a run of one machine begin a saved pass as before. Its skipped steps have drawn nothing."""
+        if self._training is None or not (self._training.is_alone and self.keeps_all) or self.common_is_active:
+            return
+        saved_step, state = self.saved_passes.get(loader, (-1, None))
+        if saved_step == step:
+            del self.saved_passes[loader]
+            self.adopt(state, keeps_orders=self.keeps_orders)
+        if self.passes.get(loader, (-1, None))[0] != step:
+            others = [item for item in self.passes.items() if item[0] != loader]
+            self.passes = dict([*others[-_KEPT_PASSES:], (loader, (step, torch.get_rng_state()))])
 
     def note_loader(self) -> None:
         """A loader may have drawn from PyTorch's generator."""

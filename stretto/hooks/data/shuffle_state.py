@@ -45,7 +45,15 @@ class ShuffleState:
             state["seed"] = current.order.seed
             if current.order.drawn_from is not None:
                 state["drawn_from"] = _to_text(current.order.drawn_from)
+        if self._training.is_alone:
+            state["passes"] = [(loader, step, _to_text(x)) for loader, (step, x) in self._streams.passes.items()]
         return json.dumps(state, default=lambda array: array.tolist())
+
+    def foresee(self, leading: str) -> None:
+        """Call it when the state has come, which the script adopts only after its replay."""
+        passes = json.loads(leading).get("passes", ()) if leading else ()
+        later = [one for one in passes if one[1] > self._streams.passes.get(one[0], (-1, None))[0]]
+        self._streams.saved_passes = {loader: (step, _from_text(text)) for loader, step, text in later}
 
     def adopt(self, leading: str) -> None:
         if not leading:

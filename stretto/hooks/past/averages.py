@@ -6,12 +6,14 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from torch import Tensor
+from torch.multiprocessing.reductions import StorageWeakRef
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
 from ..calls.call import find_target, name_of
 from ..calls.trees import leaves
 from ..shared.torch_internals import remove_function_mode
+from .copies import find_storage
 from .mode import Mode
 from .stand_ins import is_stand_in
 
@@ -30,18 +32,28 @@ class AverageWatch(TorchFunctionMode):
         self._multiples: Any = WeakIdKeyDictionary()
         self._intervals = 0
         self._is_entered = False
+        self._written: list[StorageWeakRef | None] = []
         self.has_found = False
 
     def begin_interval(self) -> None:
         if self._mode.skips_steps and self._intervals < _INTERVALS and not self.has_found:
             self._intervals += 1
+            self.watch()
+
+    def watch(self) -> None:
+        """Look at the rest of this interval."""
+        if not self._is_entered:
             self._is_entered = True
             self.__enter__()  # type: ignore[no-untyped-call]
 
-    def end_interval(self) -> None:
+    def end_interval(self) -> set[StorageWeakRef]:
+        """Return the living memories into which weights were mixed or copied."""
         if self._is_entered:
             self._is_entered = False
             remove_function_mode(self)
+        living = {storage for storage in self._written if storage is not None and not storage.expired()}
+        self._written = []
+        return living
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
@@ -58,7 +70,10 @@ class AverageWatch(TorchFunctionMode):
         for x in results:
             if x.shape in shapes and x.grad_fn is None:
                 self._multiples[x] = None
-                self.has_found |= x.shape in others and any(part in name for part in _MIXING)
+                is_mixed = x.shape in others and any(part in name for part in _MIXING)
+                self.has_found |= is_mixed
+                if is_mixed or name.endswith("copy_"):
+                    self._written.append(find_storage(x))
 
 
 def _list_arrays(tree: Any) -> list[Tensor]:

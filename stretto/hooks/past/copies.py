@@ -50,7 +50,7 @@ class WeightCopies:
         points.LOAD_STATE_DICT.set(Feature.REPLAY, self._load)
 
     def _is_followed(self, x: Tensor) -> bool:
-        if self._keys and self._mode.is_in_loop and _find_storage(x) in self._keys:
+        if self._keys and self._mode.is_in_loop and find_storage(x) in self._keys:
             return True
         return self._is_replaying and self._is_weight_or_copy(x)
 
@@ -58,7 +58,7 @@ class WeightCopies:
         """The loop has taken this ``state_dict``."""
         self.install()
         for key, x in state.items():
-            if isinstance(x, Tensor) and (storage := _find_storage(x)) is not None:
+            if isinstance(x, Tensor) and (storage := find_storage(x)) is not None:
                 self._keys[storage] = f"{key} copied at {position}"
 
     def list_named(self) -> dict[str, Tensor]:
@@ -73,7 +73,7 @@ class WeightCopies:
 
     def trust(self, restored: Iterable[Tensor]) -> None:
         """These tensors get the values that they should have."""
-        for storage in filter(None, map(_find_storage, restored)):
+        for storage in filter(None, map(find_storage, restored)):
             self._copies.pop(storage, None)
 
     @property
@@ -101,23 +101,23 @@ class WeightCopies:
         return all(map(is_stand_in, mark(tensors)))
 
     def is_copy(self, x: Tensor) -> bool:
-        return bool(self._copies) and _find_storage(x) in self._copies
+        return bool(self._copies) and find_storage(x) in self._copies
 
     def _is_weight_or_copy(self, x: Tensor) -> bool:
         return self.is_weight(x) or self.is_copy(x)
 
     def is_weight(self, x: Tensor) -> bool:
-        if (storage := _find_storage(x)) is None:
+        if (storage := find_storage(x)) is None:
             return False
         if self._weights is None:
-            self._weights = set(map(_find_storage, parameters_of(self._list_optimizers())))
+            self._weights = set(map(find_storage, parameters_of(self._list_optimizers())))
         return storage in self._weights
 
     @unrecorded
     def _copy(self, original: Callable[..., Tensor], /, *args: Any, **kwargs: Any) -> Tensor:
         result = original(*args, **kwargs)
-        source = _find_storage(args[0])
-        if (storage := _find_storage(result)) is None or self.is_weight(result):
+        source = find_storage(args[0])
+        if (storage := find_storage(result)) is None or self.is_weight(result):
             return result
         if self._mode.replays and self._is_weight_or_copy(args[0]):
             self._copies[storage] = ref(result)
@@ -135,7 +135,7 @@ class WeightCopies:
         return original(module, state_dict, *args, **kwargs)
 
 
-def _find_storage(x: Tensor) -> StorageWeakRef | None:
+def find_storage(x: Tensor) -> StorageWeakRef | None:
     x = local_tensor(x)
     if type(x) not in (Tensor, nn.Parameter) or not has_storage(x):
         return None

@@ -11,6 +11,7 @@ from threading import get_ident
 from typing import Any, Final
 
 import torch
+from torch.multiprocessing.reductions import StorageWeakRef
 
 from ..data.passes import Pass
 from ..data.rank_data import RankData
@@ -26,7 +27,7 @@ from ..shared.shortcuts import SKIPPING
 from ..shared.torch_internals import count_ranks
 from .averages import AverageWatch
 from .batches import SkippedBatches
-from .copies import WeightCopies
+from .copies import WeightCopies, find_storage
 from .mode import Mode
 from .output import RepeatedOutput
 from .reads import Reads
@@ -37,7 +38,7 @@ from .skipping import Skipping
 from .snapshots import keep_plateaus, keep_statistics, list_averages
 from .stand_ins import StandIn
 from .step_calls import StepCalls
-from .verdict import AVERAGED_WEIGHTS, COPIED_WEIGHTS, NO_RECORD, Verdict
+from .verdict import AVERAGED_WEIGHTS, COPIED_WEIGHTS, NO_RECORD, UNSAVED_TENSORS, Verdict
 
 _UPDATES: Final = 16
 """With shared steps, the position of an interval is so many times its step, plus the earlier updates in that step."""
@@ -75,6 +76,7 @@ class LoopPast(Past):
         self._has_replayed = False
         self._awaits_averages = False
         self._has_saved_tensors = False
+        self._state_taken_at = 0
         self._while_skipping = ExitStack()
         self._restore_statistics: Callable[[], None] | None = None
 
@@ -165,6 +167,10 @@ class LoopPast(Past):
         state = proceed(*args, **kwargs)
         if self._mode.is_in_loop and kwargs.get("destination") is None:  # (not that of a layer inside)
             self._copies.on_state(state, self._position)
+            step = self._controller.counter.global_step
+            if self._mode.replays and step > self._state_taken_at + 1:  # (what each step does was watched at first)
+                self._averages.watch()
+            self._state_taken_at = step
         return state
 
     def _after_fork(self) -> None:
@@ -284,10 +290,17 @@ class LoopPast(Past):
             self._recorder.end_interval(self._position)
             return
         self._replay.end_interval(self._position)
-        self._averages.end_interval()
+        self._check_written(self._averages.end_interval())
         if not self._is_in_lockstep:
             self._mode.replays = False
             self._set_skipping(False)
+
+    def _check_written(self, written: set[StorageWeakRef]) -> None:
+        """A save has only modules and copies of states. One other tensor may be left in a variable of the loop."""
+        if written and self._controller.training.is_alone:
+            saved = {**self._rank.own_state.list_module_tensors(), **self._copies.list_named()}
+            if len(written.difference(map(find_storage, saved.values()))) > 1:
+                self._verdict.fail(UNSAVED_TENSORS)
 
     def _set_skipping(self, is_wanted: bool) -> None:
         if not is_wanted:

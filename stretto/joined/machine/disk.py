@@ -213,6 +213,9 @@ class ThisDisk(Disk):
             for leader in (s for s in statuses if s.machine == state.leader and s.machine in others):
                 self._result.update(self._host.script, leader, self._model.config)
 
+    def keep_ahead(self, script: Script) -> None:
+        self._kept.copy_ahead(script)
+
     def keep(self, script: Script, state: RunState) -> None:
         if state.of(script.machine).is_behind or self._host.script is None:
             return
@@ -220,7 +223,7 @@ class ThisDisk(Disk):
         self._kept_at = time.monotonic()
         if self._model.skipped_rounds:
             self._kept.skip_optimizer()
-        elif script.is_waiting and sync_mode_of(self._model.config, state).is_synchronous:
+        elif sync_mode_of(self._model.config, state).is_synchronous:
             self._kept.keep_optimizer(script, state.global_step)
 
     @property

@@ -60,6 +60,7 @@ _SEARCH_SECONDS: Final = 1.0
 # The time that ranks get for an order, and the bytes for which they get one more second.
 _COPY_SECONDS: Final = 60.0
 _COPY_RATE: Final = 1e8
+_KILLED_STARTS: Final = 5
 _MEASURED_ROUNDS: Final = 9
 """A step takes the median of this number of intervals, since some of them include an evaluation."""
 
@@ -206,8 +207,10 @@ class RunningScript:
 
     @property
     def may_have_successor(self) -> bool:
-        """Whether it has failed by itself in a later step than its predecessor, and ``--restarts`` allows one more."""
-        if self.state != "failed" or self._life.is_given_up or self.global_step <= self._failed_at:
+        """Whether it has failed in a way that need not repeat, and ``--restarts`` allows one more start."""
+        is_killed_elsewhere = (self.exit_code or 0) > 128 and self.global_step != self._failed_at
+        is_new = self.global_step > self._failed_at or (is_killed_elsewhere and self.predecessors < _KILLED_STARTS)
+        if self.state != "failed" or self._life.is_given_up or not is_new:
             return False
         return self._launch.restarts is None or self.predecessors < self._launch.restarts
 

@@ -33,6 +33,7 @@ class ScriptState:
         self._checkpoints: Checkpoints | None = None
         self._past: TrainingHistory | None = None
         self._past_round = 0
+        self._ahead: OptimizerState | None = None
         self._former_roots: Sequence[str] = ()
         self.history: TrainingHistory | None = None
         self.folders: Sequence[str] = ()
@@ -99,10 +100,19 @@ class ScriptState:
             return self.history and replace(self.history, own=None)
         return replace(self.history or past, training=past.training, global_step=past.global_step, own=past.own)
 
+    def copy_ahead(self, script: Script) -> None:
+        self._ahead = optimizer_state.copy_from(script, self._memory, self._disk, script.global_step)
+
     def keep_optimizer(self, script: Script, global_step: int) -> None:
-        self.has_skipped = False
-        self.optimizer = None  # (to free its space first)
-        self.optimizer = optimizer_state.copy_from(script, self._memory, self._disk, global_step)
+        ahead = self._ahead
+        self._ahead = None
+        if ahead is not None and ahead.global_step == global_step:
+            self.has_skipped = False
+            self.optimizer = ahead
+        elif script.is_waiting:
+            self.has_skipped = False
+            self.optimizer = self.optimizer_at(global_step)  # (to free the space of an earlier one first)
+            self.optimizer = optimizer_state.copy_from(script, self._memory, self._disk, global_step) or self.optimizer
 
     def skip_optimizer(self) -> None:
         """The round has not copied the weights, so the optimizer state stays that of the earlier ones."""

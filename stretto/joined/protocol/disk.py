@@ -64,6 +64,9 @@ class Disk:
         """Whether it would save the run after the next round, or a copy of the weights costs next to nothing."""
         return True
 
+    def keep_ahead(self, script: Script) -> None:
+        """Copy the optimizer state before a round replaces the last weights, and keep the last state until then."""
+
     def keep(self, script: Script, state: RunState) -> None:
         """A round ends with this state. Keep what the saved run needs of the script, which has taken part."""
 

@@ -40,5 +40,5 @@ def describe_retry(blamed: Collection[str]) -> str:
 def describe_restart(failed: Status) -> str:
     return (
         f"the command ended with exit code {failed.exit_code} after step {failed.global_step:,}, and starts again from "
-        "the last save. If it does not get further, the run ends"
+        "the last save. If the error comes back, the run ends"
     )

@@ -164,7 +164,8 @@ class Rounds:
         plan = dataclasses.replace(plan, steps=scope.steps)
         if scope.needed:
             norms = self._take_updates(plan, scope.needed, new, own)
-            if self._weights.config.machines == 1 and own is not None and not (own.script.is_waiting or new):
+            has_one_script = self._weights.config.machines == 1 and mode.is_synchronous and bool(plan.weights)
+            if has_one_script and own is not None and not (new or own.take_optimizer_state()):
                 own.withdraw()  # The only script has failed, so the run goes back to its last copy.
                 self._weights.park()
                 return state

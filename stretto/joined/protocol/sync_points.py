@@ -128,6 +128,12 @@ class SyncPoints:
         self._take(blocks, left_out)
         return self._weights.updates.measure(self._taken) if self.script.is_waiting else None
 
+    def take_optimizer_state(self) -> bool:
+        """Copy it before the round's end. Return False if a rank has ended."""
+        if self.script.is_waiting:
+            self._disk.keep_ahead(self.script)
+        return self.script.is_waiting
+
     def add_to_sketch(self, *, completes: bool) -> None:
         """A sketch covers all fragments: one fragment may only decay, and equally on all machines."""
         pairs = zip_longest(self._sketch, self._weights.updates.sketch(self._taken), fillvalue=0.0)

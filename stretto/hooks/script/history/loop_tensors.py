@@ -8,12 +8,16 @@ the update of a moving average. So they wait here until the script has come to t
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from typing import Final
 
 import torch
 from torch import Tensor
 
 from ...messages.rounds import LOOP_TENSOR, StateTensor
 from ...shared.dtypes import byte_view
+
+MAY_BE_CACHE: Final = "not persistent: "
+"""Begins the label of a tensor that a script need not have in the same shape after its replay."""
 
 
 class LoopTensors:
@@ -61,7 +65,7 @@ class LoopTensors:
             x = own[name]
             with torch.inference_mode(x.is_inference()):
                 x.data.copy_(self._received.pop(name).view(x.dtype).view(x.shape))
-        return [name.removeprefix(LOOP_TENSOR).split()[0] for name in self._received]
+        return [name.removeprefix(LOOP_TENSOR).split()[0] for name in self._received if MAY_BE_CACHE not in name]
 
     def forget(self) -> None:
         self._received = {}

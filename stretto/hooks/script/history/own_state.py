@@ -154,6 +154,8 @@ class OwnState:
 
     def receive(self, history: TrainingHistory) -> None:
         self._received = None if history.own is None else (history.global_step, history.own)
+        if self._shuffle is not None and history.own is not None:
+            self._shuffle.foresee(history.own.shuffle)
         self._files.protect(history.own.files if history.own else (), self._roots)
 
     @property

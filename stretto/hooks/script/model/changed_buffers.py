@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -13,9 +13,13 @@ from ...messages.rounds import StateTensor
 from ...shared.checksum import checksum
 from ...shared.dtypes import byte_view
 from ...shared.parts import local_part, plain_parts
+from ...shared.torch_internals import has_storage
+from ..history.loop_tensors import MAY_BE_CACHE
 from ..optimizers.states import kept_weights
 from .modules import Contents, Modules
 from .tensors import TrainedTensors
+
+_MAX_UNSAVED_BYTES: Final = 1 << 20
 
 
 class _Found(NamedTuple):
@@ -56,12 +60,24 @@ class ChangedBuffers:
 
     def list_all(self, optimizers: Sequence[Optimizer]) -> dict[str, Tensor]:
         self.find_once(optimizers)
-        return {name: one.tensor for name, one in self._found.items()}
+        return {name: one.tensor for name, one in self._found.items()} | self._list_unsaved()
 
     def list_unrepeatable(self, optimizers: Sequence[Optimizer]) -> dict[str, Tensor]:
         """Return those that a new start of the script would lack: the changed ones, and those of snapshots."""
         self.find_once(optimizers)
-        return {name: one.tensor for name, one in self._found.items() if one.has_changed or not one.is_of_set_up}
+        found = {name: one.tensor for name, one in self._found.items() if one.has_changed or not one.is_of_set_up}
+        return found | self._list_unsaved()
+
+    def _list_unsaved(self) -> dict[str, Tensor]:
+        """Return the small buffers with ``persistent=False``. Most are caches, but some are statistics."""
+        found = {}
+        counts = Counter[str]()
+        for one in self._modules:
+            for key, x in one.unsaved_buffers.items():
+                counts[label := f"{MAY_BE_CACHE}{one.kind}.{key}"] += 1
+                if type(x) is Tensor and has_storage(x) and x.nbytes <= _MAX_UNSAVED_BYTES and x.is_contiguous():
+                    found[f"{label} {x.dtype} {list(x.shape)} {counts[label]}"] = x
+        return found
 
     def release(self) -> None:
         self._found = {}

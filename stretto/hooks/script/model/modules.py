@@ -52,6 +52,11 @@ class Contents:
         saved = {key: x for key, x in self._buffers.items() if x is not None and key not in self._unsaved}
         return saved if self.belongs else {key: x for key, x in saved.items() if not _has_foreign_memory(x)}
 
+    @property
+    def unsaved_buffers(self) -> dict[str, Tensor]:
+        """Those with ``persistent=False``."""
+        return {key: x for key, x in self._buffers.items() if x is not None and key in self._unsaved and self.belongs}
+
     def list_all(self) -> Iterator[tuple[str, Tensor, bool]]:
         """Yield the key of each tensor, the tensor, and whether it is a parameter. Read only those that are shown."""
         yield from ((key, p, True) for key, p in self._parameters().items() if p is not None)
