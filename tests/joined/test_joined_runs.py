@@ -106,6 +106,15 @@ def test_all_machines_save_one_model_after_the_named_last_step(join, strategy):
     assert "all machines have the final model, after 43 steps" in ended.said
 
 
+def test_local_steps_get_room_for_a_model_of_any_size(divide_epochs, monkeypatch):
+    """The agent is prepared without weights, and reserves little."""
+    monkeypatch.setattr("stretto.training.buckets.memory._BYTES_FOR_NEW_PARAMETERS", 0)
+    monkeypatch.setattr("stretto.training.buckets.memory._MESSAGE_BYTES", 0)
+    monkeypatch.setattr("stretto.training.buckets.memory._EXTRA_PER_TENSOR", 0)
+    ended = divide_epochs("regression", "--steps=43", steps=43)
+    assert ended.code == 0 and ended.has_one_model()
+
+
 def test_the_event_log_has_the_training_of_the_scripts(join, monkeypatch, tmp_path):
     monkeypatch.setenv("STRETTO_TRACE", str(log := tmp_path / "events.jsonl"))
     assert join("tally", EXACT, "--lr-factor=2").said.count("They divide loader 1") == 1

@@ -104,7 +104,7 @@ class Synchronizers:
                 f"{strategy}: with this strategy models are prepared once: give prepare() all at once, or train each "
                 "in a run of its own"
             )
-        memory = BucketMemory(models, communicator.allocate if communicator is not None else private_memory)
+        memory = _reserve_memory(models, communicator)
         residuals = ResidualGradients(exchanged_parameters(models), lambda: self._step.weight.value)
         nonfinite_check = NonFiniteCheck(
             nonfinite,
@@ -235,6 +235,13 @@ class Synchronizers:
         )
         synchronizer.edits.record()
         return synchronizer
+
+
+def _reserve_memory(models: list[nn.Module], communicator: Communicator | None) -> BucketMemory:
+    if communicator is None:
+        return BucketMemory(models, private_memory)
+    shares_memory = communicator.needs_separate_output
+    return BucketMemory(models, communicator.allocate, None if shares_memory else communicator.allocate_local)
 
 
 def _writes_apart(prepared: PreparedModels, communicator: Communicator) -> bool:
