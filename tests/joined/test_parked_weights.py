@@ -68,6 +68,7 @@ def large_model(monkeypatch):
         skip(model)
 
     monkeypatch.setattr("stretto.joined.machine.disk._FEW_WEIGHTS", 0)
+    monkeypatch.setattr("stretto.joined.machine.model._KEPT_BYTES", 0)
     monkeypatch.setattr("stretto.joined.machine.disk.pause_after_save", lambda *_: math.inf)
     monkeypatch.setattr("stretto.joined.machine.disk_tensors._MIN_BYTES", 1)
     monkeypatch.setattr("stretto.core.allocator._OWN_PAGES_BYTES", 1)

@@ -22,6 +22,7 @@ from stretto.checkpoint.state_tree import dtype_named, flatten
 from stretto.core.decoding import decode_msgpack
 from stretto.core.storages import byte_view, own_storage
 from stretto.errors import NetworkError, TurnedAway
+from stretto.hooks.shared.checksum import checksum
 from stretto.joined.machine.disk_tensors import DiskTensors
 from stretto.joined.machine.library import Collectives, WeightExchange
 from stretto.joined.machine.memory import SharedMemory
@@ -39,6 +40,8 @@ from stretto.joined.strategy import default_strategy
 from stretto.strategies.steady_outer import Steady
 
 _RECORD_SECONDS: Final = 30.0
+_KEPT_BYTES: Final = 128 << 20
+"""Fewer weights keep their pages between rounds. Getting those back would take half of the time of a round."""
 _LAST_BITS: Final = 2.0**-22
 """Weights that differ by this fraction are only rounded differently, however small their update is."""
 
@@ -151,17 +154,23 @@ class Model:
 
     # The parked weights
 
+    @property
+    def _is_large(self) -> bool:
+        return sum(x.nbytes for x in self.slots.values()) > _KEPT_BYTES
+
     def unpark(self) -> None:
         """Put the shared weights into the memory, where scripts can read them, and overwrite them with their own."""
         if not self._is_in_memory:
-            self._memory.release_gradients()
+            if self._is_large:
+                self._memory.release_gradients()
             self._parked.copy_to(self._parameters.values())
             self._is_in_memory = True
 
     def park(self) -> None:
         """Free that memory, unless local steps have begun."""
         if self._is_in_memory and not self._exchange.has_weights:
-            self._memory.release_slots()
+            if self._is_large:
+                self._memory.release_slots()
             self._is_in_memory = False
 
     def begin_local_steps(self) -> None:
@@ -396,7 +405,7 @@ class Model:
         """Return the slots that may have to travel. After all-reduces, usually all machines have written the same."""
         if not (exchange.written and exchange.is_exact):
             return list(self.slots) if exchange.written else []
-        own = [zlib.crc32(byte_view(x).numpy().data) for x in self.slots.values()]
+        own = [checksum(x) for x in self.slots.values()]
         digests = zip(*gather(self._collectives, own, list[int]).values(), strict=True)
         return [slot for slot, found in zip(self.slots, digests, strict=True) if len(set(found)) > 1]
 
