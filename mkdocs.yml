@@ -20,6 +20,7 @@ nav:
   - Joined machines (stretto join):
       - tutorial.md
       - how-to/forecast-the-gain.md
+      - how-to/train-on-one-machine.md
       - how-to/join-machines.md
       - how-to/join-gpus-notebooks-and-clusters.md
       - how-to/train-on-rented-machines.md

@@ -25,14 +25,15 @@ from stretto.hooks.data.choice import check_choice
 from stretto.hooks.settings import ALLREDUCE, ALLREDUCE_BY_BITS, Options
 from stretto.joined.backup.buckets import check_url, list_requirements
 from stretto.joined.backup.reporting import describe_plan
+from stretto.joined.hosts import alone, invited, on_hosts, unfinished
 from stretto.joined.hosts import invitation as invitations
-from stretto.joined.hosts import invited, on_hosts, unfinished
 from stretto.joined.hosts.home_backup import mention_old_backups, send_backup
 from stretto.joined.hosts.invitation import read_invitation
 from stretto.joined.launch import BACKUP_LIMIT, Launch
 from stretto.joined.launcher import (
     check_options,
     check_unchanged,
+    continuing,
     launch_of,
     make_job,
     mention_unfinished,
@@ -71,7 +72,7 @@ class _CommandAfterDashes(click.Command):
         at = args.index("--") if "--" in args else len(args)
         ctx.meta["command"] = tuple(args[at + 1 :])
         if not ctx.meta["command"] and not {"-h", "--help"} & set(args):
-            raise UsageError("put your training command after --, as in: stretto join --local 2 -- python train.py")
+            raise UsageError("put your training command after --, as in: stretto join -- python train.py")
         rest = super().parse_args(ctx, args[:at])
         if rest:  # (click would repeat them, and one may be the invitation)
             raise UsageError("only one invitation and Stretto's options may stand before --; see stretto join --help")
@@ -91,7 +92,10 @@ class _CommandAfterDashes(click.Command):
 
 @click.command(cls=_CommandAfterDashes, context_settings={"allow_extra_args": True})
 @click.option(
-    "--machines", type=_MACHINES, metavar="N", help="Begin a run of N machines here, and print the line for the others."
+    "--machines",
+    type=_MACHINES,
+    metavar="N",
+    help="Begin a run of N machines here, and print the line for the others. [default: 1]",
 )
 @click.option("--hosts", metavar="A,B,C", help="Run the command on these hosts over ssh.")
 @click.option(
@@ -174,7 +178,7 @@ class _CommandAfterDashes(click.Command):
 @click.option(
     "--port",
     type=click.IntRange(1, 65535),
-    help=f"The TCP port to listen on. [default: {DEFAULT_PORT} with --machines, else any]",
+    help=f"The TCP port to listen on. [default: {DEFAULT_PORT} on the first of several --machines, else any]",
 )
 @click.option(
     "--address",
@@ -219,12 +223,16 @@ class _CommandAfterDashes(click.Command):
 @_runs_on_hosts.all_output_option
 @click.argument("invitation", required=False)
 def join(invitation: str | None, **given: Any) -> None:
-    """Run COMMAND, a training for one machine, unchanged on several machines that train one model together.
+    """Run COMMAND, a training for one machine, unchanged on this machine or on several that train one model.
 
     Each machine runs the whole command on its part of the data. Stretto exchanges the gradients or the weights, and
     restarts a command that fails.
 
+    On one machine, the same line continues a run that was interrupted, from this disk or from --backup. After Ctrl-C
+    or an edit of the script, that takes --resume.
+
     \b
+    stretto join --backup s3://bucket/runs --output out -- python train.py
     stretto join --machines 3 -- accelerate launch train.py    on the first machine; prints the invitation
     stretto join INVITATION -- accelerate launch train.py      on each other machine
     stretto join --hosts a,b,c -- torchrun --nproc-per-node 4 train.py
@@ -235,8 +243,10 @@ def join(invitation: str | None, **given: Any) -> None:
     """
     given["invitation"] = invitation
     given["resume"] |= given["resume_from"] is not None
-    if not any(given[name] for name in _OPTIONS_OF_WAY):
-        given["invitation"] = os.environ.get(invitations.VARIABLE)
+    if not any(given[name] for name in _OPTIONS_OF_WAY) and invitations.VARIABLE in os.environ:
+        given["invitation"] = os.environ[invitations.VARIABLE]
+    if _means_this_machine(given):
+        given |= {"machines": 1, "local": None}
     way = _find_way(given)
     launch = _make_launch(click.get_current_context().meta["command"], given)
     _check_command(launch.command, runs_here=way != "hosts")
@@ -255,18 +265,51 @@ _OPTIONS_OF_WAY: Final = {
 }
 
 
+def _is_given(value: object) -> bool:
+    return value is not None and value is not False and value != ()
+
+
+def _means_this_machine(given: dict[str, Any]) -> bool:
+    """``--local 1`` is a trial like ``--local 2``, unless an option asks for a run that lasts."""
+    ways = [way for way in _OPTIONS_OF_WAY if given[way] is not None]
+    lasts = any(_is_given(given[name]) for name in _OPTIONS_OF_WAY["machines"] if name not in _OPTIONS_OF_RUN)
+    return not ways or (ways == ["local"] and given["local"] == 1 and lasts)
+
+
+def _check_division(launch: Launch, given: dict[str, Any]) -> None:
+    """Refuse divided epochs and local steps for one machine."""
+    asked = {
+        "--divide epochs": given["divide"] == "epochs",
+        "--data own": given["data"] == "own",
+        "--divide-schedule": given["divide_schedule"],
+        "--steps": given["steps"],
+        "--lr-factor": given["lr_factor"],
+        "a --strategy with local steps": launch.options.strategy not in (None, *ALLREDUCE_BY_BITS.values()),
+    }
+    if launch.machines == 1 and (option := next(filter(asked.get, asked), None)):
+        raise UsageError(
+            f"{option} is for several machines, and this run has one; leave it out, or name more with --machines N, "
+            "--hosts A,B or --local N"
+        )
+
+
 def _find_way(given: dict[str, Any]) -> str:
     """Returns the argument that says where the machines are, and refuses the options that do not go with it."""
     ways = [way for way in _OPTIONS_OF_WAY if given[way]]
     if ways == ["invitation", "machines"]:  # (an invitation in advance)
         ways = ["machines"]
-    if len(ways) != 1:
-        raise UsageError("give exactly one of --machines N, an invitation, --hosts A,B,C and --local N before --")
+    if not ways:  # (a variable that failed to be set must not make each machine train alone)
+        raise UsageError(f"--hosts, the invitation or {invitations.VARIABLE} is empty; fill it in, or leave it out")
+    if len(ways) > 1:
+        raise UsageError("give only one of --machines N, an invitation, --hosts A,B,C and --local N before --")
     others = {name for names in _OPTIONS_OF_WAY.values() for name in names} - set(_OPTIONS_OF_WAY[ways[0]])
     for name in sorted(others):
-        if given[name] is not None and given[name] is not False and given[name] != ():
+        if _is_given(given[name]):
             if ways == ["invitation"] and name in _OPTIONS_OF_WAY["machines"]:
                 raise UsageError(f"the first machine chooses --{name.replace('_', '-')} for all; leave it out here")
+            if given["machines"] == 1:
+                needed = "an invitation" if name in _OPTIONS_OF_WAY["invitation"] else "--hosts"
+                raise UsageError(f"--{name.replace('_', '-')} needs {needed}; add that, or leave the option out")
             way = "an invitation" if ways[0] == "invitation" else f"--{ways[0]}"
             raise UsageError(f"--{name.replace('_', '-')} does not work with {way}; leave it out")
     return ways[0]
@@ -352,8 +395,11 @@ def _imitate(launch: Launch, given: dict[str, Any]) -> int:
     launch = replace(
         launch, machines=machines, threads=threads, gpus=_find_gpus(), shares=_parse_shares(given["share"], machines)
     )
+    _check_division(launch, given)
     if launch.output:
         check_place(folder_of(launch, 0))
+    if machines == 1:
+        say("--local 1 restarts a crashed script, but saves no run for a later command. For that, leave --local out")
     return run_imitated(
         launch, machines, _launch_options(machines, given), _begin_event_log(launch), _make_display(given)
     )
@@ -388,6 +434,7 @@ def _run_invited(launch: Launch, given: dict[str, Any]) -> int:
         run_name=given["resume_from"] or "",
         chooses_options=bool(given["machines"]),
     )
+    _check_division(request.launch, given)
     _find_writable_state_folder()
     return invited.take_part(request, _make_display(given))
 
@@ -409,13 +456,14 @@ def _find_writable_state_folder() -> None:
 def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
     hosts = launcher.parse_hosts(given["hosts"], given["python"], given["folder"], given["address"], say=say)
     machines = sum(host.agents for host in hosts)
-    if machines < 2 or any(host.agents > 1 for host in hosts):
+    if not machines or any(host.agents > 1 for host in hosts):
         raise UsageError(
-            f"--hosts {given['hosts']}: name at least two hosts, each once and without a count above 1. The "
+            f"--hosts {given['hosts']}: name at least one host that trains, each once and without a count above 1. The "
             "command says how many processes a host runs"
         )
     options = dataclasses.replace(_launch_options(machines, given), ports=given["port"] and str(given["port"]))
     launch = replace(launch, machines=machines, shares=_parse_shares(given["share"], machines))
+    _check_division(launch, given)
     destination = _find_destination(launch, given["fetch_to"])
     former = on_hosts.find_former_run(
         launch, hosts, given["ssh"], resumes=given["resume"], name=given["resume_from"] or ""
@@ -431,8 +479,10 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
             return former.outcome.exit_code
     if given["resume"]:
         launch = _resume_on_hosts(former, launch, given["resume_from"] or "")
-    needed = launch.resumes if given["resume"] else _mention_unfinished(former, launch)
-    on_hosts.finish_others(hosts, given["ssh"], but=launch.resumes)
+    may_continue = machines == 1 and not given["resume"]
+    needed = launch.resumes if given["resume"] or may_continue else _mention_unfinished(former, launch)
+    if not may_continue:
+        on_hosts.finish_others(hosts, given["ssh"], but=launch.resumes)
     job = replace(make_job(launch, options), outputs=preparing.find_outputs(launch, hosts, destination))
     if given["copy"]:
         preparing.mention_other_outputs(job, hosts)
@@ -446,12 +496,32 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
             say=say,
         )
     planned = launcher.plan_run(job, hosts, given["ssh"] or "ssh", copies=given["copy"], say=say)
-    preparing.prepare(planned, destination, copies=given["copy"])
+    planned = replace(planned, launcher_files=checksums_of_command(launch.command))
+    if may_continue:
+        planned = _prepare_one_host(planned, destination, given)
+    else:
+        preparing.prepare(planned, destination, copies=given["copy"])
     if former is not None and given["resume"]:
         send_backup(planned)
         RunFolder(former.name, None).save(former)  # (only now it is certain that a lost run has a successor)
-    mention_old_backups(but=needed)
-    return _follow(replace(planned, launcher_files=checksums_of_command(launch.command)), given, is_new=True)
+    mention_old_backups(but=(*needed, *planned.job.resumes))
+    return _follow(planned, given, is_new=True)
+
+
+def _prepare_one_host(run: Run, destination: Path | None, given: dict[str, Any]) -> Run:
+    """Return the run, which continues an interrupted one if the host still has the same script."""
+    former = alone.find_interrupted(launch_of(run), run)
+    if former is not None:
+        job = make_job(continuing(former.name, former.launch, launch_of(run)), run.job.options)
+        run = replace(run, job=replace(job, outputs=run.job.outputs))
+    on_hosts.finish_others(run.hosts, given["ssh"], but=run.job.resumes)
+    preparing.prepare(run, destination, copies=given["copy"])
+    if former is not None:
+        send_backup(run)
+        if not alone.claim(run):
+            raise UsageError(f"another job has just chosen to continue {former.name}; repeat the command")
+        alone.close(former, f"{run.name} continues it")
+    return run
 
 
 def _mention_unfinished(former: Run | None, launch: Launch) -> tuple[str, ...]:
@@ -464,7 +534,9 @@ def _mention_unfinished(former: Run | None, launch: Launch) -> tuple[str, ...]:
 
 def _resume_on_hosts(former: Run | None, launch: Launch, name: str) -> Launch:
     if former is None and launch.bucket:
-        return resuming_from_bucket(launch, name)
+        launch = resuming_from_bucket(launch, name)
+        alone.check_not_running(launch.resumes[0], launch)
+        return launch
     if former is None or not on_hosts.can_resume(former):
         unfinished.check_none_left(launch)
         raise UsageError(

@@ -180,17 +180,18 @@ def mention_unfinished(run: Run) -> None:
 
 def resuming(run: Run, launch: Launch) -> Launch:
     """Return the launch of a new run that begins with the saved state of one that has ended."""
-    resumed = _continuing(run.name, launch_of(run), launch)
+    resumed = continuing(run.name, launch_of(run), launch)
     mention_other_command(run, launch.command)
     return resumed
 
 
 def resuming_from_bucket(launch: Launch, part: str) -> Launch:
     """Return the launch that continues a run unknown to this machine. ``part`` is part of its name, or empty."""
-    return _continuing(*buckets.find_run(launch, part), launch)
+    return continuing(*buckets.find_run(launch, part), launch)
 
 
-def _continuing(name: str, before: Launch, launch: Launch) -> Launch:
+def continuing(name: str, before: Launch, launch: Launch) -> Launch:
+    """Return the launch that continues the run of this name, which had the launch ``before``."""
     may_share_steps = before.options.divide != "epochs"  # (then any number of machines can continue)
     _check_options(name, before, replace(launch, machines=before.machines) if may_share_steps else launch)
     say(f"this run continues {name}")

@@ -47,9 +47,14 @@ def list_requirements(launch: Launch) -> list[str]:
     return [package for package, protocols in _PROTOCOLS_OF_PACKAGE.items() if not used.isdisjoint(protocols)]
 
 
+def list_runs(url: str) -> list[str]:
+    """Return the names of the runs in a bucket, the newest first."""
+    return sorted(filter(_RUN_NAME.fullmatch, open_file_system(url).list_folder("")), reverse=True)
+
+
 def read_backups(url: str) -> Iterator[Backup]:
     """Yield the last backup of each run in a bucket, the newest run first."""
-    for name in sorted(filter(_RUN_NAME.fullmatch, open_file_system(url).list_folder("")), reverse=True):
+    for name in list_runs(url):
         if backup := BackupStore.in_bucket(url, name).find():
             yield backup
 

@@ -22,8 +22,9 @@ from msgspec.structs import replace
 
 from stretto.core.command_secrets import line_to_paste
 from stretto.errors import NetworkError, Refused, ScriptFailed, UsageError
+from stretto.joined.backup.presence import Presence
 from stretto.joined.backup.reporting import describe_plan
-from stretto.joined.hosts import unfinished
+from stretto.joined.hosts import alone, unfinished
 from stretto.joined.hosts.invitation import VARIABLE, Invitation, read_invitation, with_port
 from stretto.joined.hosts.on_hosts import is_unfinished
 from stretto.joined.hosts.terminal import Terminal
@@ -32,6 +33,7 @@ from stretto.joined.launcher import (
     check_options,
     check_unambiguous,
     check_unchanged,
+    continuing,
     is_same_training,
     launch_of,
     make_job,
@@ -61,6 +63,7 @@ from stretto.transport.sockets import listen_tcp
 
 _PATIENCE_SECONDS: Final = 900.0
 """How long a machine looks for the run. A scheduler may start the first machine much later."""
+_CLAIMS: Final = 10
 _NOTICE_SECONDS: Final = 20.0
 _PORT_SECONDS: Final = 8.0
 """How long the supervisor of an earlier run may take to give up the port."""
@@ -88,6 +91,11 @@ class Request:
     resumes: bool
     run_name: str
     chooses_options: bool
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether this machine begins or continues a run of one machine."""
+        return self.launch.machines == 1 and self.invitation is None
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +144,7 @@ def take_part(request: Request, display: Display) -> int:
             if former is not None and _is_done(request, former.run):
                 say(f"{former.run.name} has finished this command. To train again, make a new invitation")
                 return 0
-            place = _choose_place(request, former)
+            place = _choose_alone(request, former, claims) if request.is_alone else _choose_place(request, former)
             try:
                 return _run(place, claims, display, invites=request.invitation is None)
             except ScriptFailed:
@@ -223,14 +231,51 @@ def _is_meant(place: _Place, request: Request) -> bool:
     return place.index == 0 and is_same_training(launch_of(place.run), request.launch)
 
 
-def _choose_place(request: Request, former: _Place | None) -> _Place:
-    can_return = (
-        former is not None
-        and former.run.outcome is None
+def _choose_alone(request: Request, former: _Place | None, claims: ExitStack) -> _Place:
+    """Machines that were added may have trained on, so such a run has the rules of several machines."""
+    if former is not None and former.run.size > 1 and _can_return(request, former):
+        return _choose_place(request, former)
+    if request.resumes:
+        place = _choose_place(request, former)
+        returns = former is not None and former.run.name == place.run.name
+        alone.check_not_running(place.run.name if returns else place.run.job.resumes[0], request.launch)
+        return _Place(replace(place.run, launcher_files=checksums_of_command(request.launch.command)), place.index)
+    for _ in range(_CLAIMS):
+        claims.close()
+        if (found := alone.find_interrupted(request.launch)) is None:
+            return _begin(request, request.launch)
+        if (successor := _succeed(request, found, claims)) is not None:
+            return successor
+        say(f"another job wants {found.name} too, so this one looks again")
+        time.sleep(random.uniform(0.5, 3))
+    raise UsageError("another job holds the interrupted run of this command; end that job, and repeat the command")
+
+
+def _succeed(request: Request, former: alone.Former, claims: ExitStack) -> _Place | None:
+    """Return a run that continues this one, unless another job is quicker."""
+    folder = RunFolder(former.name, 0)
+    if folder.path.exists() and not claims.enter_context(folder.lock("terminal")):
+        return None
+    resumed = former.known if former.known is not None and former.known.is_invited else None
+    run = _begin(request, continuing(former.name, former.launch, request.launch), resumed).run
+    run = replace(run, files=former.files)
+    if not alone.claim(run):
+        return None
+    alone.close(former, f"{run.name} continues it")
+    return _Place(run, 0)
+
+
+def _can_return(request: Request, former: _Place) -> bool:
+    return (
+        former.run.outcome is None
         and _has_place(former.run, former)
         and not former.folder.read_note("successor")
         and (request.resumes or not former.folder.was_ended)
     )
+
+
+def _choose_place(request: Request, former: _Place | None) -> _Place:
+    can_return = former is not None and _can_return(request, former)
     if request.invitation is not None:
         answer = _find_run(request.invitation, waits=not can_return and request.index != 0)
         if answer is not None:
@@ -291,7 +336,8 @@ def _begin(request: Request, launch: Launch, resumed: Run | None = None) -> _Pla
     job = make_job(launch, request.options)
     given = request.invitation
     named = tuple(given.addresses.split(",")) if given else ()
-    port = request.port or (addresses.split(named[0])[1] if named else DEFAULT_PORT)
+    usual = None if request.is_alone and not request.outer else DEFAULT_PORT
+    port = request.port or (addresses.split(named[0])[1] if named else usual)
     host = replace(_this_host(port, request.outer or named), is_hub=True)
     run = Run(
         name=new_name(job),
@@ -414,7 +460,11 @@ def _run(place: _Place, claims: ExitStack, display: Display, *, invites: bool) -
         folder.save(run)
         claims.callback(folder.start_supervisor(lock).poll)
     plan = describe_plan(launch_of(run), is_attached=True)
-    if place.index == 0 and not invites:  # (the user has the secret, and a scheduler may keep this output)
+    if place.index == 0 and launch_of(run).machines == 1:
+        # The machine process takes a while to start. It is the one that warns of a failing bucket.
+        claims.callback(Presence(launch_of(run), folder, alone.LAUNCHER, lambda _: None).close)
+        say(f"{run.name} {'trains' if run.has_begun or run.job.resumes else 'begins'} on this machine; {plan}")
+    elif place.index == 0 and not invites:  # (the user has the secret, and a scheduler may keep this output)
         say(f"{plan}. This is the first machine of {run.name}; stretto invite prints the line for the others")
     elif place.index == 0:
         others = "the other machine" if run.size == 2 else f"each of the other {run.size - 1} machines"

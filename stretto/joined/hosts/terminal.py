@@ -9,7 +9,7 @@ from typing import Final
 
 from stretto.errors import ScriptFailed
 from stretto.launch.display import Display
-from stretto.launch.hosts.launcher import collect_signals, describe_outcome, forget_closed_terminal
+from stretto.launch.hosts.launcher import PREEMPTION_NOTICE, collect_signals, describe_outcome, forget_closed_terminal
 from stretto.launch.hosts.run_folder import Line, RunFolder
 
 _POLL_SECONDS: Final = 0.1
@@ -51,7 +51,9 @@ class Terminal:
         if self._signal is None:
             self._signal = number
             self._folder.write_note("exit", str(128 + number))
-            self._show(f"stretto: {_STOP_NOTICE}")
+            run = self._folder.load()
+            is_preempted = number == signal.SIGTERM and run is not None and run.size == 1
+            self._show(f"stretto: {PREEMPTION_NOTICE if is_preempted else _STOP_NOTICE}")
         self._folder.signal_supervisor(number)
 
     def _exit_code(self) -> int:

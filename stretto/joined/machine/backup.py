@@ -17,6 +17,7 @@ from stretto.core.user_messages import CommonWarning, report
 from stretto.errors import DataError, StrettoError, UsageError
 from stretto.joined.backup.keeper import BackupKeeper, describe_backup
 from stretto.joined.backup.outgoing import Outgoing
+from stretto.joined.backup.presence import Presence
 from stretto.joined.backup.secret_files import SecretFinder
 from stretto.joined.backup.source import BackupSource, StepNote
 from stretto.joined.backup.store import Backup, BackupStore
@@ -87,6 +88,7 @@ class MachineBackup:
         self._where = f"in {redact(launch.bucket)}"
         self._keeper = BackupKeeper(self._where, launch.backup_limit, report)
         self._upkeep = BucketUpkeep(launch, place.name)
+        self._presence = Presence(launch, place, place.path.name, logger.warning)
         self._threads = [threading.Thread(target=self._show_steps, name="stretto steps", daemon=True)]
         if launch.bucket:
             self._threads.append(threading.Thread(target=self._keep, name="stretto backup", daemon=True))
@@ -115,6 +117,7 @@ class MachineBackup:
                 logger.warning(f"the last backup takes over {_LAST_SECONDS:g} s, so the bucket keeps the one before")
         if self._has_led_last:
             self._upkeep.close(is_finished=not saves)
+        self._presence.close()
 
     def find(self, *, is_needed: bool) -> FoundBackup | None:
         """Return the latest backup that this machine can read.

@@ -45,6 +45,7 @@ _AWAY_SECONDS: Final = 3.0
 _ADMISSION_SECONDS: Final = 15.0
 """How long ``add`` waits until the run counts the new hosts."""
 _JOINED_STOP_NOTICE: Final = "stopping; each command gets the signal. To continue later, add --resume to stretto join"
+PREEMPTION_NOTICE: Final = "saving and stopping. The same command continues this run"
 _LOWEST_PORT: Final = 1024
 """A single number after a host is its number of agents, or from this one on the port of its sshd."""
 
@@ -273,7 +274,8 @@ def attach(
                     forget_closed_terminal()
                     show(f"stretto: {run.name} keeps running; see stretto status, logs, attach and stop", True)
                     return 128 + number
-                _request_stop(client, show, 128 + number)
+                is_preempted = number == signal.SIGTERM and bool(run.job.command) and run.size == 1
+                _request_stop(client, show, 128 + number, reason="its launcher got SIGTERM" * is_preempted)
     reporter.report([])
     return _exit_code(client, display, has_run=has_run)
 
@@ -456,12 +458,15 @@ def describe_outcome(run: Run) -> str:
     return f"{verb} at {time.strftime('%H:%M on %b %d', time.localtime(outcome.wall))}{': ' if reason else ''}{reason}"
 
 
-def _request_stop(client: RunClient, show: LineHandler, exit_code: int, *, at_once: bool = False) -> None:
+def _request_stop(
+    client: RunClient, show: LineHandler, exit_code: int, *, at_once: bool = False, reason: str = ""
+) -> None:
     """Stop the run. If it is ending already, end it at once."""
     run = client.run
     if run.outcome is None and not at_once:
-        show(f"stretto: {_JOINED_STOP_NOTICE if run.job.command else run.job.options.stop_notice}", True)
-    outcome = run.outcome or Outcome(kind="stopped", exit_code=exit_code, wall=time.time())
+        notice = _JOINED_STOP_NOTICE if run.job.command else run.job.options.stop_notice
+        show(f"stretto: {PREEMPTION_NOTICE if reason else notice}", True)
+    outcome = run.outcome or Outcome(kind="stopped", exit_code=exit_code, wall=time.time(), reason=reason)
     client.update(replace(run, outcome=outcome, ends_at_once=at_once or run.outcome is not None))
 
 

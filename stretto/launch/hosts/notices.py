@@ -25,7 +25,7 @@ def describe_minority(situation: Situation, index: int) -> str:
 
 def describe_arrivals(run: Run) -> str:
     """Return the terminal's changing line while invited machines are awaited."""
-    is_waiting = run.is_invited and not run.has_begun
+    is_waiting = run.is_invited and not run.has_begun and run.size > 1
     return f"{len(run.hosts) - len(run.vacant)} of {len(run.hosts)} machines have arrived" if is_waiting else ""
 
 

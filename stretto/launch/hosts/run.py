@@ -152,7 +152,7 @@ class Outcome(Struct, frozen=True, kw_only=True):
 
     Attributes:
         wall: when, in seconds since 1970.
-        reason: why it has failed, in one line.
+        reason: why it has failed, or what has stopped it if not the user, in one line.
         cause: the lines that show the error of the script.
         first_host: the host that had rank 0 when the run finished, or the final model of ``stretto join``.
     """
@@ -181,7 +181,8 @@ class Run(Struct, frozen=True, kw_only=True):
         invitation: the secret by which machines apply, if they are not started over ssh. Each copy then has the
             ``job``, the ``files`` and the ``routes`` of its own host.
         routes: the addresses at which this host has reached others.
-        launcher_files: under ``stretto join --hosts``, checksums of the command's files where the user has typed it.
+        launcher_files: under ``stretto join`` with ``--hosts`` or on one machine, checksums of the command's files
+            where the user has typed it.
     """
 
     name: str
@@ -210,6 +211,10 @@ class Run(Struct, frozen=True, kw_only=True):
     @property
     def has_begun(self) -> bool:
         return self.attempt.first != NOT_BEGUN
+
+    @property
+    def is_stopped_by_user(self) -> bool:
+        return self.outcome is not None and self.outcome.kind == "stopped" and not self.outcome.reason
 
     @property
     def vacant(self) -> frozenset[int]:

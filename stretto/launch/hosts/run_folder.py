@@ -50,6 +50,8 @@ KEPT: Final = 20
 """Number of runs that are kept after they have ended."""
 KEPT_STATES: Final = 3
 """Number of earlier runs that keep their saved states, and of those that keep their final weights."""
+_REQUEUE_SECONDS: Final = 30 * 24 * 3600.0
+"""An interrupted run of one machine keeps its saved state for so long, however many other jobs share the disk."""
 _SAVED_STATE: Final = "saved.safetensors"
 _FINAL_WEIGHTS: Final = "final.safetensors"
 _BACKUP: Final = "backup"
@@ -176,6 +178,10 @@ class RunFolder:
     def was_ended(self) -> bool:
         """Whether Ctrl-C or an error has ended an invited machine. SIGTERM may only mean a reboot."""
         return self.read_note("exit") not in ("", str(128 + signal.SIGTERM))
+
+    @property
+    def had_ctrl_c(self) -> bool:
+        return self.read_note("exit") == str(128 + signal.SIGINT)
 
     @property
     def saved_state(self) -> Path:
@@ -359,15 +365,25 @@ def remove_old_runs(but: Container[str] = ()) -> None:
 
 
 def remove_old_weights(but: Container[str] = ()) -> None:
+    queued = {name for run in known_runs() if _awaits_next_job(run) for name in (run.name, *run.job.resumes)}
     for files in (saved_states(), final_weights()):
         idle = [name for name in files if not any(folder.is_running for folder in host_folders(name).values())]
-        for name in sorted((name for name in idle if name not in but), reverse=True)[KEPT_STATES:]:
+        for name in sorted((name for name in idle if name not in but and name not in queued), reverse=True)[
+            KEPT_STATES:
+        ]:
             for path in files[name]:
                 _remove_weights(path)
                 shutil.rmtree(path.with_name(_OUTGOING), ignore_errors=True)
                 with contextlib.suppress(OSError):  # (a run of --local has nothing else)
                     path.parent.rmdir()
                     path.parent.parent.rmdir()
+
+
+def _awaits_next_job(run: Run) -> bool:
+    with contextlib.suppress(OSError):
+        age = time.time() - RunFolder(run.name, 0).path.stat().st_mtime
+        return run.size == 1 and age < _REQUEUE_SECONDS and may_be_running(run)
+    return False
 
 
 def _remove_weights(file: Path) -> None:

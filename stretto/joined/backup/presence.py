@@ -1,0 +1,196 @@
+"""What a run of one machine notes in its bucket, so that a later job knows whether to continue it.
+
+RUN/label       a :class:`Label`; empty if it was withdrawn
+RUN/alive-WHO   the time, which a launcher or a machine process renews; empty once that has ended
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import Final, TypeVar
+
+import msgspec
+from msgspec import Struct
+
+from stretto.checkpoint.filesystem import FileSystem, open_file_system
+from stretto.checkpoint.retries import StoreFailure
+from stretto.core.decoding import decode_json
+from stretto.errors import DataError, StrettoError
+from stretto.hooks.settings import Options
+from stretto.joined.backup.buckets import list_runs
+from stretto.joined.backup.store import hash_command
+from stretto.joined.launch import Launch
+from stretto.launch.hosts.run import Run
+from stretto.launch.hosts.run_folder import RunFolder
+
+SILENT_SECONDS: Final = 30.0
+"""A job counts as killed after so long without a heartbeat."""
+_BEAT_SECONDS: Final = 5.0
+_SKEW_SECONDS: Final = 900.0
+"""Clocks differ, so only a heartbeat that seems older than this is not watched."""
+_ANSWER_SECONDS: Final = 60.0
+_END_SECONDS: Final = 5.0
+_SILENT_FAILURES: Final = 2
+_LABEL: Final = "label"
+_ALIVE: Final = "alive-"
+
+_T = TypeVar("_T")
+
+
+class Label(Struct, frozen=True, kw_only=True):
+    """Later releases must read it, so only fields with defaults may be added.
+
+    Attributes:
+        command: see :func:`hash_command`.
+        files: the checksums of the script, by path.
+        is_stopped: whether the user has stopped the run.
+    """
+
+    command: str
+    options: Options
+    output: str
+    resumes: tuple[str, ...]
+    files: dict[str, str]
+    is_stopped: bool = False
+
+
+def in_time(request: Callable[[], _T]) -> _T:
+    """Return ``request()``. Clients of object stores may try for many minutes."""
+    answer = Future[_T]()
+
+    def ask() -> None:
+        try:
+            answer.set_result(request())
+        except Exception as e:
+            answer.set_exception(e)
+
+    threading.Thread(target=ask, name="stretto bucket", daemon=True).start()
+    try:
+        return answer.result(_ANSWER_SECONDS)
+    except TimeoutError:
+        raise DataError(f"the bucket has not answered in {_ANSWER_SECONDS:g} s") from None
+
+
+def read_labels(url: str) -> Iterator[tuple[str, Label]]:
+    """Yield the runs of one machine in a bucket, with their names."""
+    system = in_time(lambda: open_file_system(url))
+    for name in in_time(lambda: list_runs(url)):
+        with suppress(msgspec.MsgspecError):
+            yield name, decode_json(_read(system, f"{name}/{_LABEL}"), Label)
+
+
+def write_label(run: Run, launch: Launch, *, is_stopped: bool = False) -> None:
+    label = Label(
+        command=hash_command(launch.command, run.name),
+        options=launch.options,
+        output=launch.output,
+        resumes=launch.resumes,
+        files=run.files | run.launcher_files,
+        is_stopped=is_stopped,
+    )
+    _write(launch.bucket, f"{run.name}/{_LABEL}", msgspec.json.encode(label))
+
+
+def withdraw_label(url: str, run: str) -> None:
+    _write(url, f"{run}/{_LABEL}", b"")
+
+
+def write_heartbeat(url: str, run: str, who: str) -> None:
+    _write(url, f"{run}/{_ALIVE}{who}", repr(time.time()).encode())
+
+
+def is_alive(url: str, run: str, on_wait: Callable[[], None]) -> bool:
+    """Return whether a process of the run renews its heartbeat."""
+    system = in_time(lambda: open_file_system(f"{url}/{run}"))
+    if first := _read_heartbeats(system):
+        on_wait()
+    latest = first
+    deadline = time.monotonic() + SILENT_SECONDS
+    while latest and latest <= first and time.monotonic() < deadline:
+        time.sleep(_BEAT_SECONDS / 5)
+        latest = _read_heartbeats(system)
+    return bool(latest - first)
+
+
+def _read_heartbeats(system: FileSystem) -> set[float]:
+    found = set()
+    for name in in_time(lambda: system.list_folder("")):
+        if name.startswith(_ALIVE):
+            with suppress(ValueError):
+                found.add(float(_read(system, name)))
+    return {wall for wall in found if wall > time.time() - _SKEW_SECONDS}
+
+
+def _read(system: FileSystem, path: str) -> bytes:
+    """A missing file is empty."""
+
+    def read() -> bytes:
+        try:
+            with system.open(path) as file:
+                return file.read()
+        except StoreFailure:
+            raise
+        except DataError:
+            return b""
+
+    return in_time(read)
+
+
+def _write(url: str, path: str, content: bytes) -> None:
+    in_time(lambda: open_file_system(url).write(path, [content]))
+
+
+class Presence:
+    """Shows in the bucket that a run of one machine lives, and at last whether the user has stopped it.
+
+    Args:
+        who: tells this process from the others of the run.
+    """
+
+    def __init__(self, launch: Launch, place: RunFolder, who: str, warn: Callable[[str], None]) -> None:
+        self._launch = launch
+        self._place = place
+        self._who = who
+        self._warn = warn
+        self._has_label = False
+        self._failures = 0
+        self._closed = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="stretto presence", daemon=True)
+        if launch.bucket and launch.machines == 1:
+            self._thread.start()
+
+    def close(self) -> None:
+        """Any thread may call it."""
+        self._closed.set()
+        if self._thread.is_alive():
+            self._thread.join(_END_SECONDS)
+
+    def _run(self) -> None:
+        self._beat()
+        while not self._closed.wait(_BEAT_SECONDS):
+            if not self._place.read_note("exit"):  # (a successor should wait for a job that is ending)
+                self._beat()
+        with suppress(StrettoError):
+            self._write_label()
+            _write(self._launch.bucket, f"{self._place.name}/{_ALIVE}{self._who}", b"")
+
+    def _beat(self) -> None:
+        try:
+            write_heartbeat(self._launch.bucket, self._place.name, self._who)
+            if not self._has_label:
+                self._write_label()
+            self._failures = 0
+        except StrettoError as e:
+            self._failures += 1
+            if self._failures == _SILENT_FAILURES + 1:
+                self._warn(f"{e}. Until that works again, another job with this command may continue this run too")
+
+    def _write_label(self) -> None:
+        """A machine that was added may have another command, and may leave while the run goes on."""
+        if self._place.path.name == "0" and (run := self._place.load()) is not None:
+            write_label(run, self._launch, is_stopped=run.is_stopped_by_user or self._place.had_ctrl_c)
+        self._has_label = True

@@ -1,0 +1,283 @@
+"""Decides which run of one machine the same command continues: one that was interrupted, and that no job trains.
+
+Each job is a run of its own that names those before it, as with ``--resume``.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import signal
+import socket
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec.structs import replace
+
+from stretto.core.redaction import redact
+from stretto.errors import StrettoError, UsageError
+from stretto.joined.backup import presence
+from stretto.joined.backup.reporting import AT_HOME, find_at_home
+from stretto.joined.backup.store import BackupStore, hash_command
+from stretto.joined.backup.upkeep import has_finished
+from stretto.joined.hosts import unfinished
+from stretto.joined.hosts.on_hosts import is_running, is_unfinished
+from stretto.joined.launch import Launch
+from stretto.joined.launcher import is_same_training, launch_of, say
+from stretto.joined.result.calls import Hosts
+from stretto.joined.result.remote import AskWorth
+from stretto.joined.saved.header import Worth, read_header
+from stretto.launch.hosts.folders import place_of
+from stretto.launch.hosts.run import Outcome, Run
+from stretto.launch.hosts.run_folder import RunFolder, known_runs
+from stretto.launch.hosts.script_files import changed_files
+
+LAUNCHER: Final = "launcher"
+_ENDING_SECONDS: Final = 180.0
+"""How long a job waits for one that is writing its last backup."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Former:
+    """An earlier run of this training. ``known`` is this machine's copy of it, if there is one."""
+
+    name: str
+    launch: Launch
+    files: dict[str, str]
+    is_stopped: bool
+    is_finished: bool
+    known: Run | None = None
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class _Save:
+    step: int
+    run: str
+    where: str
+
+    def __str__(self) -> str:
+        return f"step {self.step:,} is saved {self.where}"
+
+
+def find_interrupted(launch: Launch, planned: Run | None = None) -> Former | None:
+    """Return the run to continue, or say why a new one begins. ``planned`` is the new run under ``--hosts``.
+
+    Raises:
+        UsageError: the bucket cannot be read, and this machine has nothing to continue.
+    """
+    search = _Search(launch, planned)
+    if (found := search.choose()) is None:
+        search.explain_new_run()
+    elif search.problem:
+        say(f"this machine cannot look for later work in {redact(launch.bucket)} ({search.problem})")
+    return found
+
+
+def check_not_running(name: str, launch: Launch) -> None:
+    """Refuse a ``--resume`` of a run that another job trains."""
+    known = next((run for run in known_runs() if run.name == name), None)
+    if _Search(launch, None).is_alive(name, known):
+        raise UsageError(f"--resume: another job is training {name}; stop it first, or leave the option out")
+
+
+def claim(run: Run) -> bool:
+    """Note a new run in its bucket. Return False if another job has just chosen to continue the same run.
+
+    Each job writes before it reads, so at least one of two sees the other.
+    """
+    launch = launch_of(run)
+    with suppress(StrettoError):  # (the machine process reports a bucket that fails)
+        if launch.bucket:
+            presence.write_heartbeat(launch.bucket, run.name, LAUNCHER)
+            presence.write_label(run, launch)
+            labels = presence.read_labels(launch.bucket)
+            if any(name != run.name and label.resumes == launch.resumes for name, label in labels):
+                presence.withdraw_label(launch.bucket, run.name)
+                return False
+    return True
+
+
+def close(former: Former, reason: str) -> None:
+    """Record the end of an interrupted run, so that other commands no longer take it for a running one."""
+    if (run := former.known) is not None and run.outcome is None:
+        outcome = Outcome(kind="stopped", exit_code=128 + signal.SIGTERM, wall=time.time(), reason=reason)
+        RunFolder(run.name, 0 if run.is_invited else None).save(replace(run, outcome=outcome))
+
+
+class _Search:
+    """Looks on this machine, in the bucket, and on the host of ``--hosts``.
+
+    Attributes:
+        problem: why the bucket could not be read, if so.
+    """
+
+    def __init__(self, launch: Launch, planned: Run | None) -> None:
+        self._launch = launch
+        self._places = [place_of(host) for host in planned.hosts] if planned else []
+        self._ssh = planned.ssh if planned else None
+        self._files = planned.files | planned.launcher_files if planned else {}
+        self._remarks: list[str] = []
+        self.problem = ""
+
+    def choose(self) -> Former | None:
+        """Prefer a run of this working folder, and then the furthest one."""
+        found = [(former, save) for former in self._list_last_runs() if (save := self._examine(former))]
+        if not found:
+            return None
+        former, save = max(found, key=lambda one: (self._is_from_here(one[0].known), one[1]))
+        say(f"this command was interrupted, and {save}. To start anew instead, press Ctrl-C and repeat it")
+        if others := [one.run for other, one in found if other is not former]:
+            say(f"also interrupted, and left for another job or for --resume-from: {', '.join(others)}")
+        return former
+
+    def explain_new_run(self) -> None:
+        if self.problem and self._launch.is_invited:
+            raise UsageError(
+                f"--backup: {self.problem}. Nothing was started, since that bucket may have a run to continue. This "
+                f"machine needs the credentials, and the package for this kind of URL in {sys.executable}"
+            )
+        if self._remarks:
+            say(self._remarks[0])
+        if self.problem or not self._remarks:
+            unfinished.mention_before_new_run(self._launch)
+
+    def _examine(self, former: Former) -> _Save | None:
+        """Return the work of a run that may be continued unasked."""
+        if former.is_finished:
+            self._remarks.append(f"{former.name} has finished this command, so a new run begins")
+            return None
+        if not former.is_stopped and self.is_alive(former.name, former.known):
+            self._remarks.insert(0, f"another job is training {former.name} with this command, so a new run begins")
+            return None
+        save = max(self._find_saves(former), default=None)
+        changed = ", ".join(self._find_changes(former.files))
+        if save and not (former.is_stopped or changed):
+            return save
+        if save:
+            fate = "was stopped" if former.is_stopped else f"was interrupted before a change of {changed}"
+            self._remarks.append(
+                f"{former.name} {fate}, and {save}. A new run begins. To continue that one instead, press Ctrl-C and "
+                f"add --resume-from {save.run}"
+            )
+        elif not former.is_stopped:
+            self._remarks.append(f"{former.name} has left no saved step of this command, so a new run begins")
+        if self._launch.is_invited and not (former.is_stopped or self.problem):
+            close(former, "it was interrupted")
+        return None
+
+    def _find_changes(self, files: dict[str, str]) -> list[str]:
+        on_host = {name for name, checksum in files.items() if self._files.get(name, checksum) != checksum}
+        return sorted(on_host.union(changed_files(files)))
+
+    def _list_last_runs(self) -> list[Former]:
+        """Return the runs of this training that no other run continues, the newest first."""
+        runs = [run for run in known_runs() if run.job.command]
+        continued = {name for run in runs for name in run.job.resumes}
+        found: dict[str, Former] = {}
+        try:
+            for name, label in presence.read_labels(self._launch.bucket) if self._launch.bucket else ():
+                continued.update(label.resumes)
+                if name not in continued and label.command == hash_command(self._launch.command, name):
+                    found[name] = self._from_label(name, label)
+        except StrettoError as e:
+            self.problem = str(e)
+        found |= {
+            run.name: _from_copy(run, found.get(run.name))
+            for run in runs
+            if run.name in found or self._is_from_here(run)
+        }
+        last = (found[name] for name in sorted(found.keys() - continued, reverse=True))
+        return [former for former in last if is_same_training(former.launch, self._launch)]
+
+    def _from_label(self, name: str, label: presence.Label) -> Former:
+        return Former(
+            name=name,
+            launch=replace(self._launch, options=label.options, output=label.output, resumes=label.resumes),
+            files=label.files,
+            is_stopped=label.is_stopped,
+            is_finished=presence.in_time(lambda: has_finished(self._launch.bucket, name)),
+        )
+
+    def _is_from_here(self, run: Run | None) -> bool:
+        if run is None or run.is_invited != self._launch.is_invited:
+            return False
+        if run.is_invited:
+            return run.hosts[0].folder == os.getcwd() and RunFolder(run.name, 0).path.exists()
+        return RunFolder(run.name, None).read_note("origin") == ascii(os.getcwd())
+
+    def is_alive(self, name: str, known: Run | None) -> bool:
+        """A lock answers at once, but not every shared disk shows it to other machines."""
+        if known is not None and known.is_invited:
+            if _outlasts_wait(RunFolder(name, 0)):
+                return True
+            if [host.machine for host in known.hosts] == [socket.gethostname()]:
+                return False
+        elif known is not None and known.outcome is None and is_running(known, self._ssh):
+            return True
+        if self.problem or not self._launch.bucket or (known is not None and known.outcome is not None):
+            return False
+        notice = f"waiting up to {presence.SILENT_SECONDS:g} s to see whether another job still trains {name}"
+        try:
+            return presence.is_alive(self._launch.bucket, name, lambda: say(notice))
+        except StrettoError as e:
+            self.problem = str(e)
+            return False
+
+    def _find_saves(self, former: Former) -> Iterator[_Save]:
+        names = (former.name, *former.launch.resumes)
+        if self._launch.is_invited:
+            yield from _find_on_disk(names)
+        elif backup := find_at_home(names):
+            yield _Save(backup.global_step, former.name, AT_HOME)
+        elif former.known is not None and place_of(former.known.hosts[0]) in self._places:
+            _, step = Hosts(former.known, self._ssh).ask(0, AskWorth(names), Worth)
+            if step > 0:
+                yield _Save(step, former.name, f"on {former.known.hosts[0].name}")
+        for url in filter(None, {former.launch.bucket, *former.launch.former_buckets}):
+            if not self.problem and (save := self._find_in_bucket(url, names)):
+                yield save
+
+    def _find_in_bucket(self, url: str, names: Sequence[str]) -> _Save | None:
+        backups = filter(None, (BackupStore.in_bucket(url, name).find() for name in names))
+        try:
+            backup = presence.in_time(lambda: next(backups, None))
+        except StrettoError as e:
+            self.problem = str(e)
+            return None
+        return None if backup is None else _Save(backup.global_step, backup.run, f"in {redact(url)}")
+
+
+def _from_copy(run: Run, in_bucket: Former | None) -> Former:
+    """A launcher may have missed the end of its run, which the bucket knows."""
+    former = Former(
+        name=run.name,
+        launch=launch_of(run),
+        files=run.files | run.launcher_files,
+        is_stopped=run.is_stopped_by_user or RunFolder(run.name, 0).had_ctrl_c,
+        is_finished=not is_unfinished(run),
+        known=run,
+    )
+    return dataclasses.replace(former, is_finished=True) if in_bucket and in_bucket.is_finished else former
+
+
+def _find_on_disk(names: Sequence[str]) -> Iterator[_Save]:
+    for folder in (RunFolder(name, 0) for name in names):
+        if folder.has_saved_state:
+            try:
+                yield _Save(read_header(folder.saved_state).state.global_step, folder.name, AT_HOME)
+            except OSError as e:
+                say(f"the saved state of {folder.name} is of no use: {e}")
+
+
+def _outlasts_wait(folder: RunFolder) -> bool:
+    """Return whether a run trains here. Wait for one that is ending."""
+    deadline = time.monotonic() + _ENDING_SECONDS
+    if folder.is_running and folder.read_note("exit"):
+        say(f"waiting for {folder.name} to save its work")
+        while folder.is_running and time.monotonic() < deadline:
+            time.sleep(0.1)
+    return folder.is_running
