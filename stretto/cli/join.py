@@ -9,6 +9,7 @@ import secrets
 import shutil
 import sys
 import tempfile
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -48,7 +49,7 @@ from stretto.launch.cluster_file import DEFAULT_PORT
 from stretto.launch.display import Display
 from stretto.launch.hosts import launcher
 from stretto.launch.hosts.installing import install_where_missing
-from stretto.launch.hosts.run import Job, Run
+from stretto.launch.hosts.run import Host, Job, Run
 from stretto.launch.hosts.run_folder import RunFolder
 from stretto.launch.hosts.script_files import changed_files, checksums_of_command
 from stretto.launch.local import LaunchOptions
@@ -453,14 +454,19 @@ def _find_writable_state_folder() -> None:
         )
 
 
-def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
-    hosts = launcher.parse_hosts(given["hosts"], given["python"], given["folder"], given["address"], say=say)
+def _count_machines(hosts: Sequence[Host], given: dict[str, Any]) -> int:
     machines = sum(host.agents for host in hosts)
     if not machines or any(host.agents > 1 for host in hosts):
         raise UsageError(
             f"--hosts {given['hosts']}: name at least one host that trains, each once and without a count above 1. The "
             "command says how many processes a host runs"
         )
+    return machines
+
+
+def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
+    hosts = launcher.parse_hosts(given["hosts"], given["python"], given["folder"], given["address"], say=say)
+    machines = _count_machines(hosts, given)
     options = dataclasses.replace(_launch_options(machines, given), ports=given["port"] and str(given["port"]))
     launch = replace(launch, machines=machines, shares=_parse_shares(given["share"], machines))
     _check_division(launch, given)
@@ -480,8 +486,10 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
     if given["resume"]:
         launch = _resume_on_hosts(former, launch, given["resume_from"] or "")
     may_continue = machines == 1 and not given["resume"]
-    needed = launch.resumes if given["resume"] or may_continue else _mention_unfinished(former, launch)
-    if not may_continue:
+    if may_continue:
+        needed = (former.name, *former.job.resumes) if former is not None else ()
+    else:
+        needed = launch.resumes if given["resume"] else _mention_unfinished(former, launch)
         on_hosts.finish_others(hosts, given["ssh"], but=launch.resumes)
     job = replace(make_job(launch, options), outputs=preparing.find_outputs(launch, hosts, destination))
     if given["copy"]:

@@ -39,7 +39,7 @@ def describe_plan(launch: Launch, *, is_attached: bool) -> str:
     if launch.machines == 1 and launch.bucket:
         return f"a backup goes to {redact(launch.bucket)}, and stays until you delete it"
     if launch.machines == 1 and launch.is_invited:
-        return "the work is saved only on this machine's disk (--backup URL keeps it in a bucket too)"
+        return "the work is saved only where it trains (--backup URL keeps it in a bucket too)"
     if launch.backup == OFF:
         return "the work is only on the hosts, since --backup is off"
     if launch.bucket:
