@@ -11,9 +11,9 @@ import torch
 from stretto.core import native
 from stretto.hooks.messages.gradients import Grant, Proceed, ReadGradients, WriteGradients
 from stretto.hooks.script.gradients.exchange import GradientExchange
+from stretto.hooks.script.link.grants import Grants
 from stretto.hooks.script.timing import WorkClock
 from stretto.hooks.shared.tiles import Precision
-from stretto.hooks.step.grants import Grants
 from stretto.hooks.step.values import Contribution
 from stretto.joined.machine.memory import SharedMemory
 

@@ -31,7 +31,7 @@ class Overlap(Message):
 
 @dataclass(frozen=True)
 class Grant(Message):
-    """The permission to write the next gradients unasked (``step/grants.py``). It names the sum that it follows."""
+    """The permission to write the next gradients unasked (``script/link/grants.py``). It names the last sum."""
 
     global_step: int
     turn: int

@@ -3,8 +3,8 @@
 Each rank writes its gradients into its machine's shared memory. Once all have, each rank adds up the memories of all
 machines, in the same order, straight into its ``.grad``.
 
-Most steps are granted, and need nothing of this module (:mod:`stretto.hooks.step.grants`). Ranks then write unasked,
-so these gradients have another place in the memory than those that travel.
+Most steps are granted, and need nothing of this module (:mod:`stretto.hooks.script.link.grants`). Ranks then write
+unasked, so these gradients have another place in the memory than those that travel.
 
 No barrier follows a sum. A rank makes its next offer only after it has read, and nobody is ordered to write before all
 have offered. The memory of a machine that dies meanwhile lives on, since the others hold it open. A machine that the

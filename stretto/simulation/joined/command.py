@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from stretto.hooks.messages.gradients import Gradients, Proceed
 from stretto.hooks.messages.leader import Answer, Question
 from stretto.hooks.messages.rounds import Resume
+from stretto.hooks.script.link.grants import Grants
 from stretto.hooks.settings import Settings
 from stretto.hooks.step.controller import StepController
-from stretto.hooks.step.grants import Grants
 from stretto.hooks.step.optimizer_calls import ParameterSet
 from stretto.hooks.step.values import EpochProgress
 from stretto.joined.protocol import frozen

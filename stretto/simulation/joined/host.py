@@ -7,7 +7,7 @@ from functools import partial
 
 from stretto.core.user_messages import UserMessage
 from stretto.hooks.messages.leader import Briefing
-from stretto.hooks.step.grants import Grants
+from stretto.hooks.script.link.grants import Grants
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunConfig

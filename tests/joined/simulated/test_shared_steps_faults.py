@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 from joined_clusters import FAR, run
 
+from stretto.hooks.script.link.grants import Grants
 from stretto.hooks.shared.recipes import Recipe
 from stretto.hooks.step.controller import StepController
-from stretto.hooks.step.grants import Grants
 from stretto.hooks.step.orders import RunOrders
 from stretto.hooks.step.work import StepWork
 from stretto.joined.protocol.divisions import StepTally

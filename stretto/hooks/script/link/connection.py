@@ -41,7 +41,7 @@ from ...shared import evaluations
 from ...shared.errors import RetryElsewhere, UsageError
 from ...shared.logging import logger
 from ...shared.torch_internals import count_ranks, has_process_group
-from ...step.grants import Grants
+from .grants import Grants
 
 _Obey: TypeAlias = Callable[[Order, Tensor], Message | None]
 _GONE: Final = "stretto: this training ends, because its `stretto join` has ended"

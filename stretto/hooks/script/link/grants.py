@@ -23,8 +23,8 @@ from typing import Final, NamedTuple
 import torch
 from torch import Tensor
 
-from ..messages.gradients import Gradients, Grant
-from ..messages.rounds import AWAITED_SUM, HEADER_BYTES
+from ...messages.gradients import Gradients, Grant
+from ...messages.rounds import AWAITED_SUM, HEADER_BYTES
 
 _TURN_BITS: Final = 24
 
