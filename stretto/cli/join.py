@@ -349,6 +349,7 @@ def _make_launch(command: tuple[str, ...], given: dict[str, Any]) -> Launch:
         output=output,
         backup="" if given["backup"] is None else check_url(given["backup"]),
         backup_limit=limit or BACKUP_LIMIT,
+        task=os.environ.get("SLURM_ARRAY_TASK_ID", ""),
     )
 
 

@@ -32,6 +32,7 @@ class Launch(Struct, frozen=True, kw_only=True):
         backup: the URL of a bucket, or :data:`OFF`. If it is empty, an attached launcher keeps the backup.
         backup_limit: the gigabytes that backups may send in an hour.
         former_buckets: those of the runs in ``resumes``.
+        task: its index in a job array, whose tasks may all have one command.
     """
 
     command: tuple[str, ...]
@@ -49,6 +50,7 @@ class Launch(Struct, frozen=True, kw_only=True):
     backup: str = ""
     backup_limit: float = BACKUP_LIMIT
     former_buckets: tuple[str, ...] = ()
+    task: str = ""
 
     @property
     def bucket(self) -> str:

@@ -69,6 +69,15 @@ def test_ctrl_c_or_an_edit_needs_resume_but_only_once(job, moves, code, script, 
     assert "run-0" in job(moves=moves).resumes
 
 
+@ANY_DISK
+def test_each_task_of_a_job_array_continues_only_its_own_run(job, moves, monkeypatch):
+    resumed = []
+    for task in "010":
+        monkeypatch.setenv("SLURM_ARRAY_TASK_ID", task)
+        resumed.append(job(moves=moves).resumes)
+    assert resumed == [(), (), ("run-0",)]
+
+
 def test_a_finished_or_stopped_run_is_named_and_left(job):
     job(moves=True, code=0)
     assert "run-0 has finished" in job(moves=True).said

@@ -56,6 +56,7 @@ class Label(Struct, frozen=True, kw_only=True):
     resumes: tuple[str, ...]
     files: dict[str, str]
     is_stopped: bool = False
+    task: str = ""
 
 
 def in_time(request: Callable[[], _T]) -> _T:
@@ -91,6 +92,7 @@ def write_label(run: Run, launch: Launch, *, is_stopped: bool = False) -> None:
         resumes=launch.resumes,
         files=run.files | run.launcher_files,
         is_stopped=is_stopped,
+        task=launch.task,
     )
     _write(launch.bucket, f"{run.name}/{_LABEL}", msgspec.json.encode(label))
 

@@ -191,12 +191,15 @@ class _Search:
             if run.name in found or self._is_from_here(run)
         }
         last = (found[name] for name in sorted(found.keys() - continued, reverse=True))
-        return [former for former in last if is_same_training(former.launch, self._launch)]
+        of_task = (former for former in last if former.launch.task == self._launch.task)
+        return [former for former in of_task if is_same_training(former.launch, self._launch)]
 
     def _from_label(self, name: str, label: presence.Label) -> Former:
         return Former(
             name=name,
-            launch=replace(self._launch, options=label.options, output=label.output, resumes=label.resumes),
+            launch=replace(
+                self._launch, options=label.options, output=label.output, resumes=label.resumes, task=label.task
+            ),
             files=label.files,
             is_stopped=label.is_stopped,
             is_finished=presence.in_time(lambda: has_finished(self._launch.bucket, name)),

@@ -257,7 +257,7 @@ class MachineResult:
             _mention_archive(folder)
         if not holding.is_saved and (self._launch.is_invited or self._place is None):
             self._say(f"{source} lacks the final model: the script has saved none after its last exchange. {keep()}")
-        elif is_whole and self._launch.is_invited:
+        elif is_whole and self._launch.is_invited and (self._launch.machines > 1 or len(self._group.labels) > 1):
             logger.info(f"the result is here in {folder}, so you can release the other machines")
         return holding.is_saved
 
