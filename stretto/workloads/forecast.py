@@ -33,6 +33,7 @@ from stretto.workloads import baselines
 from stretto.workloads.base import IGNORED, Data, Examples, Row, Split, Workload
 from stretto.workloads.download import Remote, Source, locate
 from stretto.workloads.readers.choices import CHOSEN, NONE, Choices
+from stretto.workloads.readers.numbered_parts import join_parts
 from stretto.workloads.readers.parts import TRAIN, find_tables, published_file, subfolder, table_to_predict
 from stretto.workloads.readers.series import ROLES, Series, hourly
 from stretto.workloads.result import Baseline
@@ -136,9 +137,7 @@ def load(path: Path | None, choices: Choices = NONE) -> Data:
 
 def load_samples(path: Path | None, choices: Choices = NONE) -> Data:
     """Returns a sample for each hour of the training data, and for each day of the test data."""
-    table, *others = find_tables(find(path), choices, (TRAIN,)).train
-    if others:
-        raise DataError(f"{table.name} and {others[0].name} are both for training; give one file with the whole series")
+    table = join_parts(find_tables(find(path), choices, (TRAIN,)).train)
     series = hourly(table, choices)
     if not choices.trained or CHOSEN in choices.trained:  # a run of an earlier version keeps its samples
         series = series.without_empty_end(table.name)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Generic, TypeVar
@@ -12,6 +12,7 @@ from stretto.core.logging import logger
 from stretto.errors import DataError
 from stretto.workloads.readers.choices import NONE, Choices, simplify
 from stretto.workloads.readers.files import MOST_BYTES
+from stretto.workloads.readers.numbered_parts import are_parts, group_parts, join_parts
 from stretto.workloads.readers.table import Table
 from stretto.workloads.readers.table_formats import SUFFIXES, Tables, read_tables
 
@@ -59,6 +60,7 @@ def find_files(
     choices: Choices = NONE,
     roles: Collection[str] = (TRAIN, TEST),
     ignored: Collection[str] = (),
+    group: Callable[[Mapping[str, list[Path]]], Mapping[str, list[Path]]] = dict,
 ) -> Parts[Path]:
     """Returns the files of each part, and logs which other ones in the folder are not used.
 
@@ -67,6 +69,7 @@ def find_files(
         suffixes: endings of the names of such files, as ``.csv``.
         roles: the parts that are needed.
         ignored: patterns of names of other files with these endings, as ``glove*.txt``.
+        group: puts further files that belong together under one name.
 
     Raises:
         DataError: there are no such files, or it is not clear which one to take.
@@ -78,7 +81,7 @@ def find_files(
     if not path.is_dir():
         return _separate({TRAIN: [path]} | named)
     found = _candidates(path, suffixes, ignored)
-    free = {name: files for name, files in found.items() if files not in named.values()}
+    free = group({name: files for name, files in found.items() if files not in named.values()})
     parts = {role: free[name] for role, name in _assign(free, roles, named).items()} | named
     if TRAIN not in parts:
         expected = f"one file that ends with {' or '.join(suffixes)}, or files or folders named train and test"
@@ -117,9 +120,14 @@ def find_tables(
     alone = [path] if path.is_file() else _only_data(path, suffixes)
     if len(alone) == 1:
         return _tables_of_file(alone[0], read_tables(alone[0], most), choices, roles, most)
-    files = find_files(path, suffixes, choices, roles)
+    files = find_files(path, suffixes, choices, roles, group=group_parts)
     parts = {TRAIN: files.train, TEST: files.test, DEV: files.dev}
-    return Parts(**{role: [_one_table(x, role, most) for x in some] for role, some in parts.items()})
+
+    def read(role: str, some: list[Path]) -> list[Table]:
+        tables = [_one_table(file, role, most) for file in some]
+        return [join_parts(tables)] if are_parts(some) and some[0].parent == path else tables
+
+    return Parts(**{role: read(role, some) for role, some in parts.items()})
 
 
 def _only_data(folder: Path, suffixes: Collection[str]) -> list[Path]:
@@ -128,9 +136,9 @@ def _only_data(folder: Path, suffixes: Collection[str]) -> list[Path]:
     return files if files and _named_like_parts(folder) <= {file.name for file in files} else []
 
 
-def table_to_predict(path: Path, choices: Choices = NONE, most: int = MOST_BYTES) -> Table:
+def table_to_predict(path: Path, choices: Choices = NONE, most: int = MOST_BYTES, *, spaces: bool = True) -> Table:
     """Returns the table in a file; of several, that which the user has named or which is for testing."""
-    tables, name = read_tables(path, most), choices.named.get(TEST)
+    tables, name = read_tables(path, most, spaces=spaces), choices.named.get(TEST)
     if name is not None and name not in tables:
         raise DataError(f"--use {TEST}={name}: {path} has no such sheet or key; it has {', '.join(tables) or 'none'}")
     return tables[name]() if name is not None else _choose_table(path, tables, TEST)

@@ -33,6 +33,7 @@ class Table:
         first_line: that of the header.
         separator: that of a CSV file.
         values: the header and the rows as values of JSON, if the format has types.
+        files: of a table in parts, the lines before each file, and its name. ``lines`` counts through all of them.
     """
 
     name: str
@@ -42,10 +43,13 @@ class Table:
     first_line: int = 1
     separator: str = ""
     values: list[list[Any]] | None = None
+    files: tuple[tuple[int, str], ...] = ()
 
     def where(self, row: int) -> str:
         """Returns the file and the line of a row, for messages."""
-        return f"{self.name}, line {self.lines[row]}"
+        line = self.lines[row]
+        before, name = next((file for file in reversed(self.files) if file[0] < line), (0, self.name))
+        return f"{name}, line {line - before}"
 
     def column(self, index: int) -> list[str]:
         return [row[index] for row in self.rows]

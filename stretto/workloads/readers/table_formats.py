@@ -1,6 +1,6 @@
 """Reads tables from CSV, JSON, workbooks (xlsx) and Parquet. The content of a file tells its format.
 
-CSV can have any usual separator, and Excel's line ``sep=;``. A workbook or a JSON file can hold several tables.
+CSV can have any usual separator, spaces, and Excel's line ``sep=;``. A workbook or JSON file can hold several tables.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from stretto.core.optional_packages import needs_packages
 from stretto.errors import DataError
 from stretto.workloads.phases import tracked
 from stretto.workloads.readers.files import MOST_BYTES, PARQUET, ZIP, check_size, decode, read_bytes, shorten
+from stretto.workloads.readers.spaced_columns import parse_spaced
 from stretto.workloads.readers.table import SEPARATORS, Record, Table, make_table
 
 SUFFIXES: Final = (".csv", ".tsv", ".jsonl", ".ndjson", ".json", ".txt", ".xlsx", ".parquet")
@@ -39,8 +40,8 @@ _NOT_COMPUTED: Final = re.compile(rb'fullCalcOnLoad="(1|true)"')
 """Libraries that write workbooks compute no formulas, and ask the spreadsheet program to do that."""
 
 
-def read_tables(path: Path, most: int = MOST_BYTES) -> Tables:
-    """Returns the tables in a file of at most ``most`` bytes.
+def read_tables(path: Path, most: int = MOST_BYTES, *, spaces: bool = True) -> Tables:
+    """Returns the tables in a file of at most ``most`` bytes. ``spaces``: whether they can separate columns.
 
     Raises:
         DataError: the file cannot be read, or is too large.
@@ -51,10 +52,10 @@ def read_tables(path: Path, most: int = MOST_BYTES) -> Tables:
         return _read_workbook(content, name, most)
     if content.startswith(PARQUET):
         return {"": partial(_read_parquet, content, name, most)}
-    return parse_tables(decode(content, name), name)
+    return parse_tables(decode(content, name), name, spaces=spaces)
 
 
-def parse_tables(text: str, name: str) -> Tables:
+def parse_tables(text: str, name: str, *, spaces: bool = True) -> Tables:
     """Returns the tables in CSV or JSON. ``name`` is that of the file.
 
     >>> parse_tables('text;label\\n"Hello; you";greeting\\n', "x.csv")[""]().rows
@@ -62,10 +63,12 @@ def parse_tables(text: str, name: str) -> Tables:
     """
     if re.match(r'\s*(\{\s*"|\[\s*[\[{])', text) or (text.strip() and Path(name).suffix.lower() in _JSON):
         return _parse_json(text, name)
-    return {"": partial(_parse_csv, text.replace("::", "\t") if _MOVIELENS.match(text) else text, name)}
+    return {"": partial(_parse_csv, text.replace("::", "\t") if _MOVIELENS.match(text) else text, name, spaces)}
 
 
-def _parse_csv(text: str, name: str) -> Table:
+def _parse_csv(text: str, name: str, spaces: bool) -> Table:
+    if spaces and (table := parse_spaced(text, name)):
+        return table
     separator, skipped = _detect_separator(text)
     return make_table(name, _csv_records(text, separator, skipped, name), separator)
 

@@ -15,8 +15,9 @@ from typing import Final
 from stretto.core.logging import logger
 from stretto.errors import DataError
 from stretto.workloads.readers.choices import NONE, Choices, Role, log_use, simplify
-from stretto.workloads.readers.files import counted, read_text, shorten
+from stretto.workloads.readers.files import counted, decode, read_bytes, read_text, shorten
 from stretto.workloads.readers.parts import DEV, TEST, TRAIN, find_tables, table_to_predict
+from stretto.workloads.readers.spaced_columns import parse_spaced
 from stretto.workloads.readers.table import Table, make_table
 
 TEXT: Final = Role(
@@ -86,13 +87,23 @@ def read(path: Path, choices: Choices = NONE) -> tuple[LabeledTexts, LabeledText
 
 def read_unlabeled(path: Path, choices: Choices) -> tuple[Table, int]:
     """Returns a table with all its rows, and the index of the texts. A ``.txt`` file can have a text in each line."""
-    if path.name.lower().removesuffix(".gz").endswith(".txt") and not _is_table(lines := _lines(path), choices):
+    if spaced := _with_spaces(path, choices):
+        table = spaced
+    elif path.name.lower().removesuffix(".gz").endswith(".txt") and not _is_table(lines := _lines(path), choices):
         table = make_table(str(path), [(i, [line] if line else []) for i, line in enumerate(lines, 1)], "\n")
     else:
-        table = table_to_predict(path, choices)
+        table = table_to_predict(path, choices, spaces=False)
     table, text, _ = _arrange(table, choices, needs_labels=False)
     log_use(table.name, f"{counted(len(table.rows), 'text')}", {TEXT.name: table.header[text]})
     return table, text
+
+
+def _with_spaces(path: Path, choices: Choices) -> Table | None:
+    """Returns a table with spaces if it names its texts and quotes them. Other spaces are those between words."""
+    content = read_bytes(path)
+    header = content[:1000].decode("utf-8-sig", "replace").partition("\n")[0]
+    is_named = simplify(choices.get(TEXT.name) or TEXT.name) in map(simplify, header.split())
+    return parse_spaced(decode(content, str(path)), str(path)) if is_named and b'"' in content else None
 
 
 def _lines(path: Path) -> list[str]:
@@ -215,11 +226,10 @@ def _only_samples(table: Table, text: int, label: int, classes: Collection[str])
 
     sizes = Counter(row[label] for row in table.rows if is_sample(row))
     real = {*classes, *sizes, *_classes_of_totals(table, label, sizes)}
-    if lines := [line for line, row in zip(table.lines, table.rows, strict=True) if row[label] not in real]:
-        rows = counted(len(lines), "row")
-        logger.warning(
-            "%s: left out %s with totals or the names of columns, such as line %d", table.name, rows, lines[0]
-        )
+    if others := [i for i, row in enumerate(table.rows) if row[label] not in real]:
+        rows = counted(len(others), "row")
+        first = table.where(others[0]).removeprefix(f"{table.name}, ")
+        logger.warning("%s: left out %s with totals or the names of columns, such as %s", table.name, rows, first)
     return table.only(lambda row: row[label] in real)
 
 
