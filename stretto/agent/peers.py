@@ -57,6 +57,9 @@ class Connected(Peers):
     def agent_waiting_to_join(self) -> bool:
         return self._communicator.agent_waiting_to_join
 
+    def count_shared_bytes(self) -> int:
+        return self._communicator.count_shared_bytes()
+
     @property
     def waiting_seconds(self) -> float:
         return self._communicator.waiting_seconds

@@ -7,7 +7,6 @@ time that it saves on the network is longer than the CPU time that it takes.
 from __future__ import annotations
 
 import statistics
-import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -27,7 +26,6 @@ from stretto.core import Strategy, registry
 from stretto.errors import StrettoError, UnknownName, UsageError
 from stretto.lab import user_namespace
 from stretto.lab.trial import LabOptions
-from stretto.monitoring import Run, Tail
 from stretto.monitoring.comparison_page import ComparedRun, comparison_page
 from stretto.workloads.result import Job, Result
 
@@ -53,7 +51,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
         cpu_seconds: CPU time of the whole run.
         missed: number of runs that did not reach ``--target``.
         counted: whether bytes and waiting time are known; PyTorch's own strategies do not count them.
-        sent: bytes that an agent sends per step.
+        sent: bytes that an agent sends per step, through sockets or shared memory.
         waiting: part of the time that agents wait, from 0 to 1.
         ratio: compression ratio of the codec.
         codec_seconds: CPU time of the codec per step.
@@ -308,26 +306,19 @@ class _Comparison:
         self.results: list[Result] = []
         self.failed: dict[str, str] = {}
         self._strategies: list[str] = []
-        self._curves: dict[str, list[list[tuple[float, int, float]]]] = {}
 
     def train(self, job: Job, title: str) -> None:
         """Runs one job. A failure is recorded and printed, not raised."""
         self._strategies += [job.strategy] if job.strategy not in self._strategies else []
         program = "stretto.experiments.benchmarks.ddp" if job.strategy in PEERS else "stretto.workloads.job"
         say = _output.printer(self.console)
-        with tempfile.TemporaryDirectory(prefix="stretto-compare-") as folder:
-            trace = Path(folder, "trace.jsonl")
-            trace.touch()
-            with progress_view(self.console, f"{title}: {job.strategy}, seed {job.seed}", self._agents) as view:
-                try:
-                    environ = {"STRETTO_TRACE": str(trace)}
-                    result = launch(job, self._agents, view.show, say, environ=environ, program=program, lab=self._lab)
-                except StrettoError as e:
-                    self.failed[f"{job.strategy}, seed {job.seed}"] = str(e)
-                    say(f"stretto: {job.strategy}, seed {job.seed}, failed: {e}; continuing with the other runs")
-                    return
-            self.results.append(result)
-            self._curves.setdefault(job.strategy, []).append(_loss_curve(trace))
+        job = msgspec.structs.replace(job, has_curve=True)
+        with progress_view(self.console, f"{title}: {job.strategy}, seed {job.seed}", self._agents) as view:
+            try:
+                self.results.append(launch(job, self._agents, view.show, say, program=program, lab=self._lab))
+            except StrettoError as e:
+                self.failed[f"{job.strategy}, seed {job.seed}"] = str(e)
+                say(f"stretto: {job.strategy}, seed {job.seed}, failed: {e}; continuing with the other runs")
 
     @property
     def rows(self) -> list[Row]:
@@ -362,19 +353,8 @@ class _Comparison:
                 samples=f"{row.samples.median:,.0f}",
                 sent=f"{row.sent.median / 1e3:,.1f}" if row.counted else NOT_COUNTED,
                 ideal=f"{row.ideal:.2f}" if row.counted else NOT_COUNTED,
-                curves=self._curves[row.strategy],
+                curves=[result.curve for result in self.results if result.strategy == row.strategy],
             )
             for row in self.rows
         ]
         return found + [ComparedRun(strategy=run, failed=error) for run, error in self.failed.items()]
-
-
-def _loss_curve(trace: Path) -> list[tuple[float, int, float]]:
-    """Reads (seconds of training, samples, loss) from an event log."""
-    tail, run = Tail(trace), Run("")
-    for event in tail.read_new():
-        run.add_event(event)
-    tail.close()
-    snapshot = run.snapshot()
-    begin = snapshot.spans[0].begin if snapshot.spans else 0.0
-    return [(at - begin, samples, loss) for at, samples, loss in snapshot.loss]

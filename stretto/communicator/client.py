@@ -112,6 +112,8 @@ class Communicator:
         self.is_waiting = False
         self.waiting_seconds = 0.0
         self.waiting_for_numbers = 0.0
+        self._shared_bytes = 0
+        """What a ring would have sent for the all-reduces that were made in shared memory."""
         self.checkpoint_transfers = CheckpointTransfers(self._connection)
         self.scratch = self.allocate(SCRATCH)
         self._numbers = self.allocate(64)
@@ -292,6 +294,7 @@ class Communicator:
                 )
         if self._shared_memory_round is not None:
             wait = self._shared_memory_round.submit(group, index, x, out, bucket)
+            self._shared_bytes += 2 * x.nbytes * (len(self._members) - 1) // len(self._members)
         else:
             wait = self.request_all_reduce(
                 group, x, out, index=index, count=count, barrier=barrier, bucket=bucket, step_report=step_report
@@ -541,6 +544,10 @@ class Communicator:
     def statistics(self) -> Report:
         """Return what the communicator has counted so far."""
         return self._connection.ask(GetStatistics(), Statistics).report
+
+    def count_shared_bytes(self) -> int:
+        """Return the payload of all-reduces and of parameter servers that has passed through shared memory."""
+        return self._shared_bytes + self._connection.ask(GetStatistics(), Statistics).shared_bytes
 
     def keep_setup_record(self, data: bytes) -> None:
         """Keep these bytes for agents that start later."""

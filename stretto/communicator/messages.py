@@ -242,6 +242,7 @@ class Statistics(msgspec.Struct, tag=True, frozen=True):
     """What the communicator process has counted."""
 
     report: Report
+    shared_bytes: int = 0
 
 
 Request: TypeAlias = (

@@ -108,6 +108,7 @@ class NodeContext:
         self._label = options.participant.label
         self.leaving = False
         self.shared_tensors, self.shares_memory = SharedTensors(), options.link == "shm"
+        self.shared_bytes = 0
         self._departed: dict[int, str] = {}
         participant = options.participant
         empty_world = World(
@@ -244,6 +245,9 @@ class NodeContext:
 
     def share_tensor(self, x: Tensor) -> Tensor | None:
         return self.shared_tensors.share(x) if self.shares_memory else None
+
+    def count_shared(self, nbytes: int) -> None:
+        self.shared_bytes += nbytes
 
     def open_shared_tensor(self, location: Tensor, dtype: torch.dtype) -> Tensor:
         return self.shared_tensors.open(location, dtype)

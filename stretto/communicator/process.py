@@ -218,7 +218,8 @@ class _CommunicatorProcess:
                 codec_cpu=codec_cpu,
                 dense=dense,
                 coded=coded,
-            )
+            ),
+            self._context.shared_bytes,
         )
 
     def _respond(self, response: Response) -> None:

@@ -12,7 +12,7 @@ from stretto.monitoring.charts import Axis, Chart, Line
 
 _WIDTH: Final = 628
 _HEIGHT: Final = 220
-_ROUNDS: Final = Axis(label=lambda number: f"{number:,.0f}" if number % 1 == 0 else "")
+_ROUNDS: Final = Axis(unit=1)
 
 
 def picture(history: Sequence[Round]) -> str:

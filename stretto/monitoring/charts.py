@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 COLOURS: Final = ("#4f7fe0", "#e8a02f", "#dc5a55", "#52a8a0", "#5aa64b", "#d873b0", "#9a6bd8", "#8a8f98")
 _LEFT, _TOP, _BOTTOM, _HEAD, _MARGIN = 56, 8, 32, 28, 12
+_MOST_TICKS: Final = 6
 
 
 class Line(NamedTuple):
@@ -29,22 +30,55 @@ class Axis:
     Attributes:
         label: returns the text for a value.
         includes: values that it covers beside those of the lines.
+        unit: if not 0, ticks are whole multiples of it.
     """
 
     label: Callable[[float], str] = lambda value: f"{value:,.4g}" if abs(value) < 1000 else f"{value:,.0f}"
     is_logarithmic: bool = False
     includes: Sequence[float] = ()
+    unit: float = 0
 
     def shows(self, value: float) -> bool:
         return math.isfinite(value) and (value > 0 or not self.is_logarithmic)
 
     def fit(self, values: Iterable[float]) -> tuple[Callable[[float], float], list[float]]:
         """Return a function that gives the place of a value from 0 to 1, and the values of the ticks."""
-        scale, unscale = (math.log, math.exp) if self.is_logarithmic else (float, float)
-        scaled = [scale(value) for value in (*values, *self.includes)]
-        low, high = min(scaled), max(scaled)
-        ticks = [unscale(at) for at in dict.fromkeys((low, (low + high) / 2, high))]
-        return lambda value: (scale(value) - low) / (high - low or 1.0), ticks
+        scale: Callable[[float], float] = math.log if self.is_logarithmic else float
+        shown = [*values, *self.includes]
+        low, high = min(shown), max(shown)
+        is_wide = self.is_logarithmic and high >= 10 * low
+        ticks = _logarithmic_ticks(low, high) if is_wide else _even_ticks(low, high, self.unit)
+        return lambda value: (scale(value) - scale(low)) / (scale(high) - scale(low) or 1.0), ticks
+
+
+def _round_numbers(low: float, high: float) -> list[float]:
+    """Return 1, 2 and 5 times the powers of ten, from ``low`` to ``high``."""
+    powers = range(math.floor(math.log10(low)), math.ceil(math.log10(high)) + 1)
+    return [x for power in powers for digit in (1, 2, 5) if low <= (x := float(f"{digit}e{power}")) <= high]
+
+
+def _logarithmic_ticks(low: float, high: float) -> list[float]:
+    """Return round numbers, or only some powers of ten.
+
+    >>> _logarithmic_ticks(0.15, 2.3), _logarithmic_ticks(0.003, 40)
+    ([0.2, 0.5, 1.0, 2.0], [0.01, 0.1, 1.0, 10.0])
+    """
+    ticks = _round_numbers(low, high)
+    powers = [x for x in ticks if f"{x:e}".startswith("1")]
+    return ticks if len(ticks) <= _MOST_TICKS else powers[:: math.ceil(len(powers) / _MOST_TICKS)]
+
+
+def _even_ticks(low: float, high: float, unit: float) -> list[float]:
+    """Return the multiples of a round step.
+
+    >>> _even_ticks(0, 2.9, 0), _even_ticks(0, 167, 24), _even_ticks(7, 7, 0)
+    ([0.0, 1.0, 2.0], [0.0, 48.0, 96.0, 144.0], [7])
+    """
+    if math.isclose(low, high):
+        return [low]
+    least = max(unit, (high - low) / (_MOST_TICKS - 1)) / (unit or 1)
+    step = _round_numbers(least, 3 * least)[0] * (unit or 1)
+    return [step * i for i in range(math.ceil(low / step - 1e-9), math.floor(high / step + 1e-9) + 1)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +112,9 @@ class Chart:
         for value in y_ticks:
             yield f'<path d="M{_LEFT} {y_of(value):.1f}H{width}" stroke="#8a8f98" stroke-opacity=".3"/>'
             yield _text(_LEFT - 6, y_of(value) + 4, "end", self.y.label(value))
-        for value, anchor in zip(x_ticks, ("start", "middle", "end"), strict=False):
+        for value in x_ticks:
+            anchor = "end" if x_of(value) > width - 4 * len(self.x.label(value)) else "middle"
+            yield f'<path d="M{x_of(value):.1f} {height - _BOTTOM}v6" stroke="#8a8f98"/>'
             yield _text(x_of(value), height - 8, anchor, self.x.label(value))
         for line in self.lines:
             style = (

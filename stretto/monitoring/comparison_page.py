@@ -43,8 +43,8 @@ def comparison_page(title: str, runs: Sequence[ComparedRun]) -> str:
 <section><div class="scroll"><table><thead><tr><th scope="col">strategy</th>{heads}</tr></thead>
 <tbody>{rows}</tbody></table></div>
 <p class="none">Medians over seeds. The ideal is the same run with a network that takes no time.</p></section>
-<section class="half"><h2>Loss over time</h2>{_chart(runs, 0)}</section>
-<section class="half"><h2>Loss over samples</h2>{_chart(runs, 1)}</section>
+<section class="half"><h2>Held-out loss over time</h2>{_chart(runs, 0)}</section>
+<section class="half"><h2>Held-out loss over samples</h2>{_chart(runs, 1)}</section>
 </main></html>
 """
 
@@ -65,6 +65,6 @@ def _chart(runs: Sequence[ComparedRun], x_axis: int) -> str:
         for i, run in enumerate(runs)
         for curve in run.curves
     ]
-    x = Axis(label=lambda value: f"{value:,.0f}" + (" s", "")[x_axis], includes=[0])
-    title = f"Loss of each strategy over {('time', 'samples')[x_axis]}"
+    x = Axis(label=lambda value: f"{value:,.12g}" + (" s", "")[x_axis], includes=[0])
+    title = f"Held-out loss of each strategy over {('time', 'samples')[x_axis]}"
     return Chart(title, lines, x, Axis(is_logarithmic=True)).svg(WIDTH, HEIGHT)

@@ -43,5 +43,5 @@ def forecast_page(title: str, summary: str, begin: datetime, lines: Mapping[str,
 def _chart(begin: datetime, lines: Mapping[str, Sequence[float]]) -> str:
     """Returns the SVG of a chart over time."""
     drawn = [Line(name, list(enumerate(lines[name])), colour) for name, colour in zip(lines, COLOURS, strict=False)]
-    days = Axis(label=lambda hours: f"{begin + timedelta(hours=round(hours)):%Y-%m-%d}", includes=[0])
+    days = Axis(label=lambda hours: f"{begin + timedelta(hours=round(hours)):%Y-%m-%d}", includes=[0], unit=24)
     return Chart(" and ".join(lines), drawn, days).svg(WIDTH, HEIGHT)

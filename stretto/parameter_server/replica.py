@@ -60,6 +60,7 @@ class Replica:
         idle: returns whether everything that was sent has left.
         borrow: returns the tensor in shared memory that a message refers to.
         forwards_mean: with staleness 0: send the next replica the mean of all pushes instead of each push.
+        count_shared: gets the bytes that pass between this process and another agent through shared memory.
     """
 
     def __init__(
@@ -75,9 +76,12 @@ class Replica:
         borrow: Callable[[Tensor, torch.dtype], Tensor],
         *,
         forwards_mean: bool = False,
+        count_shared: Callable[[int], None] = lambda _: None,
     ) -> None:
         self.state, self._forwards_mean = state, forwards_mean
         position = list(chain).index(rank)
+        self._is_first = position == 0
+        self._count_shared = count_shared
         self._next = chain[position + 1] if position + 1 < len(chain) else None
         self._ranks = {uid: other for other, uid in enumerate(uids)}
         self._rank, self._send, self._idle, self._borrow = rank, send, idle, borrow
@@ -134,7 +138,10 @@ class Replica:
             return body
         dtype = self._tensor_info.dtype
         self._destinations[request.uid] = self._borrow(body[-1], dtype)
-        return tuple(self._borrow(x, dtype) if x.dtype == torch.int64 else x for x in body[:-1])
+        tensors = tuple(self._borrow(x, dtype) if x.dtype == torch.int64 else x for x in body[:-1])
+        if not (self._is_first and self._ranks.get(request.uid) == self._rank):
+            self._count_shared(sum(x.nbytes for x, sent in zip(tensors, body, strict=False) if x is not sent))
+        return tensors
 
     def _protect_values_in_transit(self) -> None:
         """Continue in other memory if the values are still being sent, so that they do not change on the way."""
@@ -199,6 +206,7 @@ class Replica:
         sends_all = len(payload) == 2 and payload[1] is store.values and rank != self._rank
         if uid in self._destinations and sends_all:
             self._destinations[uid].copy_(store.values)
+            self._count_shared(store.values.nbytes)
             self._send(rank, (encode_numbers(WRITTEN_IN_PLACE, *progress),), ANSWER)
         elif sends_all and store.values.nbytes >= LARGE_BYTES:
             self._send(rank, payload[:1], ANSWER)

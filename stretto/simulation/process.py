@@ -364,6 +364,9 @@ class SimulatedProcess(ABC):
         """Simulated processes share no memory."""
         return None
 
+    def count_shared(self, nbytes: int) -> None:
+        raise AssertionError("simulated agents share no memory")
+
     def open_shared_tensor(self, reference: Tensor, dtype: torch.dtype) -> Tensor:
         raise InvariantError("a message refers to shared memory, which does not exist here")
 

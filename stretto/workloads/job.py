@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -26,10 +27,10 @@ def run(job: Job) -> None:
     torch.set_num_threads(job.threads)
     sys.argv[:] = [job.workload, "--model", job.model, "--seed", str(job.seed)]  # (how pages and trackers name the run)
     with join(link=job.link) as agent, reporting() if agent.label == 0 else nullcontext():
-        run_job(job, agent, job.strategy)
+        run_job(job, agent, job.strategy, agent._count_shared_bytes)  # noqa: SLF001
 
 
-def run_job(job: Job, agent: Agent, strategy: str) -> None:
+def run_job(job: Job, agent: Agent, strategy: str, shared_bytes: Callable[[], int] = int) -> None:
     """Trains, sends progress messages to the launcher, and writes the outcome to the folder of the job."""
     progress_pipe = ProgressPipe(Path(job.folder))
     workload = replace(workloads.get(job.workload).with_model(job.model), **job.settings)
@@ -44,6 +45,8 @@ def run_job(job: Job, agent: Agent, strategy: str) -> None:
         seconds=job.seconds,
         target=job.target,
         tests=job.tests,
+        has_curve=job.has_curve,
+        shared_bytes=shared_bytes,
         batch_size=job.batch_size,
         seed=job.seed,
         data=Path(job.data) if job.data else None,

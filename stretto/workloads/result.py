@@ -36,6 +36,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
         batch_size: samples of one agent in a step.
         folder: the folder that is shared with the launcher.
         tests: test the model after every epoch, and not only at the end.
+        has_curve: test it four times per epoch, for a chart.
         threads: number of torch threads.
         prepared: a file with the data as the command has read them; see :mod:`prepared_data`.
         saved_model: the file to which the trained model is written; none by default.
@@ -55,6 +56,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     seconds: float | None = None
     target: float | None = None
     tests: bool = True
+    has_curve: bool = False
     threads: int = 1
     prepared: str | None = None
     saved_model: str | None = None
@@ -128,6 +130,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     staleness: dict[int, int] = {}
     rate: float
     digest: str
+    curve: list[tuple[float, int, float]] = []
     before: tuple[int, float] = (0, 0.0)
 
 
@@ -152,7 +155,8 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
         finished: numbers of the agents in the lists.
         bytes_sent, bytes_received: counted by Stretto, including all headers.
         wire_sent, wire_received: counted by the operating system for the interface or the sockets.
-        sent_training: part of ``bytes_sent`` after the initial weights were sent.
+        sent_training: bytes of the strategy, without the traffic of the start. An all-reduce in shared memory counts
+            as much as in a ring.
         codec_seconds: CPU time of the codecs.
         cpu_seconds: CPU time of the agent and its communicator.
         dense, coded: bytes before and after compression; 0 without a codec.
@@ -160,6 +164,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
         rate: network rate in bytes per second, as measured by the agents.
         computing, waiting: seconds; waiting is the time for other agents, computing the rest.
         digests: checksums of the weights; equal checksums mean equal bits.
+        curve: the seconds, the samples and the held-out loss at each test of this session.
     """
 
     workload: str
@@ -197,6 +202,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     computing: list[float]
     waiting: list[float]
     digests: list[str]
+    curve: list[tuple[float, int, float]] = []
     versions: dict[str, str]
     machine: dict[str, str | int]
 
@@ -251,6 +257,7 @@ def combine(job: Job, outcomes: Sequence[Outcome]) -> Result:
         computing=[max(0.0, o.seconds - o.waiting) for o in outcomes],
         waiting=[o.waiting for o in outcomes],
         digests=[o.digest for o in outcomes],
+        curve=first.curve,
         versions=versions(),
         machine=machine(),
     )

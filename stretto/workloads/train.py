@@ -65,8 +65,12 @@ class TrainingStats:
     Its state also has the description of the model, which predictions from a checkpoint need, and its best weights.
     """
 
-    def __init__(self, agent: Agent, samples: int, description: Description) -> None:
+    def __init__(
+        self, agent: Agent, samples: int, description: Description, shared_bytes: Callable[[], int] = int
+    ) -> None:
         self.agent = agent
+        self._shared_bytes = shared_bytes
+        self._curve: dict[int, tuple[float, int, float]] = {}
         self._description = description
         self.trained = 0
         self.best = BestWeights()
@@ -86,8 +90,13 @@ class TrainingStats:
         self._planned = planned
         self._time_limit = time_limit
         report = self.agent.report()
-        self._waited_before, self._sent_before = report.waiting, report.bytes_sent
+        self._waited_before = report.waiting
+        self._sent_before = report.bytes_sent + self._shared_bytes()
         self._begin = time.monotonic()
+
+    def record_test(self, samples: int, loss: float) -> None:
+        """Adds a point to the curve. All agents together have trained ``samples``."""
+        self._curve[samples] = self.seconds(), samples, loss
 
     def mean_seconds(self) -> float:
         """Returns the mean of the clocks of all agents."""
@@ -184,7 +193,8 @@ class TrainingStats:
             wire_sent=report.wire_sent,
             wire_received=report.wire_received,
             waiting=last.waiting,
-            sent_training=last.bytes_sent - self._sent_before,
+            sent_training=last.bytes_sent + self._shared_bytes() - self._sent_before,
+            curve=list(self._curve.values()),
             codec_seconds=report.codec_cpu,
             cpu_seconds=time.process_time() + report.communicator_cpu,
             dense=report.dense,
@@ -206,6 +216,8 @@ def train(
     seconds: float | None = None,
     target: float | None = None,
     tests: bool = True,
+    has_curve: bool = False,
+    shared_bytes: Callable[[], int] = int,
     batch_size: int | None = None,
     seed: int = 0,
     data: Path | None = None,
@@ -217,6 +229,8 @@ def train(
     Args:
         target: accuracy on the test data, from 0 to 1.
         tests: test the model after every epoch (four times per epoch with a ``target``), and not only at the end.
+        has_curve: test it four times per epoch in any case.
+        shared_bytes: returns the payload that the agent has exchanged through shared memory.
         batch_size: samples of this agent in a step; by default the workload's batch size, divided by the agents.
         data: the file or folder of the data, if the workload needs one.
         progress: called with a progress message several times a second.
@@ -227,10 +241,11 @@ def train(
     samples = len(loaded.train[1])
     requested, batch_size = batch_size, batch_size or workload.batch_size_for(agent.size)
     epochs = epochs or _default_epochs(workload.epochs_for(samples), seconds, target)
-    tests_an_epoch = 0 if not tests else 1 if target is None else 4
+    tests_an_epoch = 0 if not tests else 4 if has_curve or target is not None else 1
 
     model, device = _create_model(workload, model_name, loaded, strategy, seed, agent.device)
-    stats = TrainingStats(agent, samples, description := saved_models.describe(workload, model_name, loaded))
+    description = saved_models.describe(workload, model_name, loaded)
+    stats = TrainingStats(agent, samples, description, shared_bytes)
     model, optimizer, _ = agent.prepare(model, workload.optimizer(model), stats, strategy=strategy, own_random=False)
     planned = samples * epochs if workload.decays and seconds is None and target is None else None
     set_learning_rate = learning_rate.schedule(optimizer, workload.lr, planned)
@@ -241,20 +256,20 @@ def train(
         agent,
         stats,
         lambda split: evaluate(agent, workload, model, split, loaded),
+        lambda: shard.sample_progress[1],
         model,
         loaded,
         tests,
         target,
         seconds,
     )
-    meet = samples // (tests_an_epoch or 4)
-    shard = agent.shard(
+    shard: Shard = agent.shard(
         loaded.training_set(),
         batch_size,
         epochs=epochs,
         seed=seed,
         shuffle=workload.shuffle,
-        meet=meet,
+        meet=samples // (tests_an_epoch or 4),
         on_meet=evaluator.on_barrier,
     )
     last_progress, loss = -PROGRESS_INTERVAL, torch.tensor(0.0)
@@ -333,6 +348,7 @@ class _Evaluator:
         agent: Agent,
         stats: TrainingStats,
         evaluate: Callable[[Split], Score],
+        count_samples: Callable[[], int],
         model: nn.Module,
         data: Data,
         tests: bool,
@@ -342,6 +358,7 @@ class _Evaluator:
         self._agent, self._stats, self._evaluate, self._model = agent, stats, evaluate, model
         self._test_data, self._development = data.test, data.development if tests and target is None else None
         self._tests, self._target, self._seconds = tests, target, seconds
+        self._count_samples = count_samples
         self._tested = 0
         self._score: Score | None = None
         self.over = False
@@ -364,6 +381,7 @@ class _Evaluator:
             self._score = self._evaluate(self._development or self._test_data)
             if self._development is not None:
                 self._stats.best.record(self._score.main, self._model)
+        self._stats.record_test(self._count_samples(), self._score.loss)
         split = "test" if self._development is None else "development"
         self._agent.log({split: {"accuracy": self._score.accuracy, "loss": self._score.loss, **self._score.metrics}})
         self._tested = self._agent.steps
@@ -383,7 +401,10 @@ class _Evaluator:
                 self.test(weights_differ=False)
             self._stats.best.restore(self._model)
         if self._development is not None or self._score is None or self._tested != self._agent.steps:
-            self._score = self._evaluate(self._test_data)
+            with self._stats.paused():
+                self._score = self._evaluate(self._test_data)
+        if self._development is None:
+            self._stats.record_test(self._count_samples(), self._score.loss)
         return self._score
 
 

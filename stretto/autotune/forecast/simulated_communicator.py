@@ -239,5 +239,8 @@ class SimulatedCommunicator:
     def share_tensor(self, x: Tensor) -> Tensor | None:
         return None
 
+    def count_shared(self, nbytes: int) -> None:
+        """Simulated agents share no memory."""
+
     def open_shared_tensor(self, answers: Tensor, dtype: torch.dtype) -> Tensor:
         raise NotImplementedError

@@ -86,6 +86,10 @@ class SessionContext(Protocol):
         """Return the location (int64) by which other processes can open ``x``, or None if they cannot."""
         ...
 
+    def count_shared(self, nbytes: int) -> None:
+        """Count payload that has passed through shared memory instead of a connection."""
+        ...
+
     def open_shared_tensor(self, location: Tensor, dtype: torch.dtype) -> Tensor:
         """Return the tensor at a location that another process has shared."""
         ...

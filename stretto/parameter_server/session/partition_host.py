@@ -242,6 +242,7 @@ class PartitionHost:
             lambda: link.idle,
             self._context.open_shared_tensor,
             forwards_mean=model.forwards_mean(partition, self._context.shares_memory),
+            count_shared=self._context.count_shared,
         )
         for request, body in self._early_requests.pop(number, ()):
             replica.receive(request, body)

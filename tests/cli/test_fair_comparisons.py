@@ -1,0 +1,22 @@
+"""``stretto compare`` measures strategies, and not their transports."""
+
+import json
+import re
+
+import pytest
+
+from stretto.cli import main
+
+
+@pytest.mark.slow
+@pytest.mark.network
+@pytest.mark.usefixtures("forked_agents")
+def test_equal_trainings_show_equal_traffic_and_curves(tmp_path):
+    page, table = tmp_path / "page.html", tmp_path / "table.json"
+    options = ["--strategies=allreduce;ring;bsp", "--agents=2", "--seeds=1", "--epochs=1"]
+    with pytest.raises(SystemExit):
+        main(["compare", "digits", *options, f"--out={page}", f"--json={table}"])
+    in_memory, ring, served = (row["sent"]["median"] for row in json.loads(table.read_text())["rows"])
+    assert in_memory == pytest.approx(ring, rel=0.01) and served > 0.9 * ring
+    first, second, _ = re.findall(r'<polyline points="([^"]*)"', page.read_text())[-3:]
+    assert first == second and len(first.split()) == 4
