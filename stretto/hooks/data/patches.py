@@ -20,6 +20,7 @@ from ..shared.unrecorded import unrecorded
 from .digests import length_of
 from .empty_slices import SliceIndices, fetch
 from .fastai import patch_fastai
+from .keras import patch_keras
 from .loaders import Loaders
 from .passes import Pass
 from .random_streams import CommonState, separate_worker
@@ -31,6 +32,7 @@ def install(loaders: Loaders, say: Callable[[str], None]) -> None:
     patches.patch_pytorch()
     when_imported("accelerate.data_loader", fall_back(patches.patch_accelerate, say))
     when_imported("fastai.data.load", fall_back(partial(patch_fastai, loaders), say))
+    when_imported("keras.src.trainers.data_adapters.array_data_adapter", fall_back(patch_keras, say))
 
 
 class _Patches:

@@ -12,6 +12,7 @@ from .accelerate import AccelerateAdapter
 from .context import AdapterContext
 from .dry_run import prevent_writes
 from .foreign_optimizers import ForeignOptimizers
+from .keras_logs import KerasLogs
 from .lightning.adapter import LightningAdapter
 from .optuna import OptunaAdapter
 from .transformers.adapter import TrainerAdapter
@@ -25,5 +26,6 @@ def install(rank: Rank, data: RankData, settings: Settings, say: Callable[[str],
         when_imported(f"{package}.trainer.trainer", fall_back(LightningAdapter(context).patch, say))
     when_imported("optuna.trial", fall_back(OptunaAdapter(context).patch, say))
     ForeignOptimizers(rank.step_with_scaler).install(say)
+    when_imported("keras.callbacks", fall_back(KerasLogs(data.controller, rank.leader).patch, say))
     if settings.is_dry_run:
         prevent_writes(context)

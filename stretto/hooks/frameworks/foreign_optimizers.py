@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -15,6 +16,7 @@ from ..intercept import points
 from ..intercept.patch import Function, assigned, replace
 from ..shared.features import Feature
 from ..shared.import_watch import fall_back, when_imported
+from ..shared.unrecorded import unrecorded
 from .signatures import has
 
 _FASTAI_FLAGS: Final = {"force_train", "do_wd"}
@@ -92,9 +94,17 @@ class ForeignOptimizers:
                 if not has(module.Optimizer, f"self.{name}"):
                     raise AttributeError(f"its optimizers have no {name}")
             _replace(module.Optimizer, "__init__", self._construct)
+            _replace(module.Optimizer, "build", self._build_keras)
             _replace(module.Optimizer, "apply", self._apply_keras)
             _replace(module.LossScaleOptimizer, "apply", self._apply_scaled)
 
+    def _build_keras(self, original: Callable[..., Any], optimizer: Any, variables: Any) -> None:
+        """The all-reduce follows ``backward()``, and must know the weights by then."""
+        original(variables)
+        if not hasattr(optimizer, "inner_optimizer"):
+            self._show_keras(optimizer, variables)
+
+    @unrecorded
     def _show_keras(self, optimizer: Any, variables: Any) -> _StandIn:
         stand_in = self._stand_in(optimizer)
         own = vars(optimizer)
@@ -104,6 +114,9 @@ class ForeignOptimizers:
         stand_in.show([group], is_adam="adam" in type(optimizer).__name__.lower())
         if optimizer.built and not stand_in.state and step:
             stand_in.state.update({p: _keras_state(own, index, weights) for index, p in enumerate(weights)})
+            known = {id(x) for state in stand_in.state.values() for x in state.values()} | {id(rate), id(step)}
+            others = [x.value for x in optimizer.variables if id(x.value) not in known]
+            stand_in.param_groups[0].update({f"variable{number}": x for number, x in enumerate(others)})
         return stand_in
 
     def _apply_keras(
@@ -112,8 +125,12 @@ class ForeignOptimizers:
         variables = None if trainable_variables is None else list(trainable_variables)
         stand_in = self._show_keras(optimizer, variables)
         own = vars(optimizer)
+        weights = [x.value for x in variables or own["_trainable_variables"]]
+        given = [(p, x) for p, x in zip(weights, grads, strict=False) if isinstance(x, Tensor)]
 
         def step() -> Any:
+            if given and all(p.grad is None for p, _ in given):  # The hooks withhold them in a replayed step.
+                return own["_iterations"].assign_add(1)
             rate = own["_learning_rate"]
             own["_learning_rate"] = stand_in.param_groups[0]["lr"]
             try:
@@ -121,13 +138,27 @@ class ForeignOptimizers:
             finally:
                 own["_learning_rate"] = rate
 
-        return stand_in.step(step)
+        with _showing(given):
+            return stand_in.step(step)
 
     def _apply_scaled(
         self, original: Callable[..., Any], scaler: Any, grads: Any, trainable_variables: Any = None
     ) -> Any:
         stand_in = self._show_keras(scaler.inner_optimizer, trainable_variables)
         return self._step_with_scaler(stand_in, partial(original, grads, trainable_variables))
+
+
+@contextmanager
+def _showing(gradients: Sequence[tuple[Tensor, Tensor]]) -> Iterator[None]:
+    """Those of ``torch.autograd.grad()`` are in no all-reduce. The hooks notice that only if they are in ``.grad``."""
+    hidden = [(p, x) for p, x in gradients if p.grad is None]
+    for p, x in hidden:
+        p.grad = x.to(p)
+    try:
+        yield
+    finally:
+        for p, _ in hidden:
+            p.grad = None
 
 
 def _keras_state(attributes: dict[str, Any], index: int, weights: Sequence[Tensor]) -> dict[str, Tensor]:

@@ -25,7 +25,8 @@ def shares_steps(alone, joined):
 def division(alone, joined):
     if not saves_work(alone, joined):
         return "nothing"
-    return "steps" if shares_steps(alone, joined) else "epochs"
+    has_all_batches = not has_recipe(alone) and joined["batches"] == alone["batches"]
+    return "steps" if shares_steps(alone, joined) or has_all_batches else "epochs"
 
 
 def find_shortfalls(alone, joined):

@@ -80,6 +80,7 @@ if __name__ == "sitecustomize":
         _add_package()
         if sys.version_info >= _OLDEST["Python"]:
             importlib.import_module(f"{_PACKAGE}.files.guard").guard_from_start(os.environ["STRETTO_JOIN"])
+        importlib.import_module(f"{_PACKAGE}.intercept.other_backends").install()
         sys.meta_path.insert(0, _TorchFirst())
         importlib.import_module(f"{_PACKAGE}.shared.import_watch").when_imported("torch", lambda _: _install_hooks())
     _run_hidden_module()

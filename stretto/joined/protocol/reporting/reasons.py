@@ -50,7 +50,8 @@ _SENTENCES: Final = {
     Cause.EMPTY_BATCH: "the loader has yielded None, with which Lightning alone may leave out a step",
     Cause.FOLLOWS_OWN_METRIC: "a scheduler or early stopping follows {!r}, which covers only one machine's batches",
     Cause.UNEQUAL_METRICS: (
-        "ReduceLROnPlateau follows a metric that differs by machine, as a training loss does. It gets their mean"
+        "a callback or ReduceLROnPlateau follows a metric that differs by machine, as a training loss does. It gets "
+        "their mean"
     ),
     Cause.CLIPS_UNTRAINED: (
         "the script clips by gradients that no optimizer holds, which are not all-reduced. Freeze those parameters"
