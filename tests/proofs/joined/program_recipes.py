@@ -5,7 +5,7 @@ MOST_WORK = 2 / 3
 
 
 def has_recipe(tally):
-    """Not every recorded run has counted steps, and Keras and fastai have optimizers that the observer cannot see."""
+    """Not every recorded run has counted steps, and fastai has optimizers that the observer cannot see."""
     return tally.get("steps", 0) > 1
 
 
@@ -25,8 +25,7 @@ def shares_steps(alone, joined):
 def division(alone, joined):
     if not saves_work(alone, joined):
         return "nothing"
-    has_all_batches = not has_recipe(alone) and joined["batches"] == alone["batches"]
-    return "steps" if shares_steps(alone, joined) or has_all_batches else "epochs"
+    return "steps" if shares_steps(alone, joined) else "epochs"
 
 
 def find_shortfalls(alone, joined):

@@ -81,6 +81,7 @@ PLACES = {  # a module, a method, and how its arguments tell the numbers of the 
 }
 
 
+keras_optimizers = []
 rates_before_step = {}
 """Lightning computes its batch inside the step, where a factor on the script's own rate may apply."""
 
@@ -112,6 +113,8 @@ def note(layer, samples):
         return
     rate = rate_of(optimizers[-1]) if optimizers else 0
     step = steps[id(optimizers[-1])] if optimizers else 0
+    if keras_optimizers:
+        rate, step = float(keras_optimizers[-1].learning_rate), int(keras_optimizers[-1].iterations)
     batch = {
         "process": os.getpid(),
         "rank": os.environ.get("LOCAL_RANK", "0"),
@@ -197,4 +200,5 @@ gc.set_threshold(50_000)  # (these tiny trainings consist mostly of imports, whi
 sys.meta_path[:0] = [
     Watcher(*place, observe),
     Watcher("torch.optim.optimizer", "Optimizer.__init__", note_optimizer),
+    Watcher("keras.src.optimizers.base_optimizer", "BaseOptimizer.build", lambda one, *_: keras_optimizers.append(one)),
 ]
