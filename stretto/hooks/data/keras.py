@@ -1,4 +1,4 @@
-"""Lets Keras keep one loader for its arrays. It would make a new dataset for each pass, which looks like other data."""
+"""Lets Keras keep one loader for its data. It would make a new dataset for each pass, which looks like other data."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from ..intercept.patch import Function, replace
 
 
 def patch_keras(module: Any) -> None:
-    replace(module.ArrayDataAdapter, "get_torch_dataloader", _keep_loader)
+    for adapter in (module.ArrayDataAdapter, module.TFDatasetAdapter):
+        replace(adapter, "get_torch_dataloader", _keep_loader)
 
 
 def _keep_loader(original: Function, adapter: Any) -> Any:

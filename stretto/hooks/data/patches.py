@@ -32,7 +32,7 @@ def install(loaders: Loaders, say: Callable[[str], None]) -> None:
     patches.patch_pytorch()
     when_imported("accelerate.data_loader", fall_back(patches.patch_accelerate, say))
     when_imported("fastai.data.load", fall_back(partial(patch_fastai, loaders), say))
-    when_imported("keras.src.trainers.data_adapters.array_data_adapter", fall_back(patch_keras, say))
+    when_imported("keras.src.trainers.data_adapters", fall_back(patch_keras, say))
 
 
 class _Patches:

@@ -34,7 +34,7 @@ def slow_down(batch, logs):
         time.sleep(0.1 if os.path.isdir("back") else 1.5)
 
 
-monitor = "val_loss" if "killed" in variants else "loss"
+monitor = "val_loss" if variants else "loss"
 callbacks = [
     keras.callbacks.ReduceLROnPlateau(monitor, factor=0.7, patience=1, min_delta=0.1),
     keras.callbacks.EarlyStopping(monitor, patience=4, min_delta=0.1),
