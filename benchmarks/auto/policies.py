@@ -2,7 +2,7 @@
 
     python -m benchmarks.auto.policies --data DIR
 
-DIR has fashion-mnist, shakespeare, banking77/train.csv and bike-sharing/hour.csv. The trainings take 15 minutes, and
+DIR has fashion-mnist, shakespeare, banking77/train.csv and bike-sharing/hour.csv. The trainings take 25 minutes, and
 are kept in policies.jsonl. To measure a policy again, delete its lines there.
 """
 
@@ -41,17 +41,19 @@ FIXED: Final = {
     **{f"DiLoCo {n}": LOCAL_RUNGS[n] for n in (4, 8, 16, 32, 64)},
     **{f"streaming {n}": str(streaming_diloco(n, 2, n // 2, outer="isotropic", codec="int4")) for n in (8, 16, 32, 64)},
 }
+_ON_LONG_TASKS: Final = ("allreduce", "DiLoCo 8")
 POLICIES: Final = ("bandit", "ladder")
 _TEST_EVERY: Final = 16
 _SMOOTHED: Final = 4
-_LIMIT: Final = 3
-"""A training is given up after this multiple of the steps of ``allreduce``."""
+_SPARE: Final = 2
+"""A training is given up this multiple of ``TARGET`` steps after the end of ``allreduce``."""
 ABOUT: Final = f"""\
 **The trainings are real, and their time is virtual.** {AGENTS} replicas of an MLP with up to 12,000 parameters train
 batches of {BATCH} each, with the real codecs and outer optimizers. The real code of the policies decides. The target is
-the least test loss of `allreduce` within {TARGET} steps. The loss is tested every {_TEST_EVERY} steps, and averaged
-over {_SMOOTHED} tests. Cells have the median and range of three seeds; `inf` means no success in {_LIMIT * TARGET:,}
-steps. The ratios are those of medians.
+the least test loss of `allreduce` within {TARGET} steps, or twice as many with Muon.
+The loss is tested every {_TEST_EVERY} steps, and averaged
+over {_SMOOTHED} tests. Cells have the median and range of three seeds; `inf` means no success in {_SPARE * TARGET:,}
+further steps. Each seed's ratio is to the fixed strategy that was fastest on the other two seeds.
 
 The clock is that of a model with a million parameters and steps of {STEP} s. An exchange takes its forecast time, with
 10% noise. Two networks alternate every {PHASE:.0f} s. The exchanges of reviews, of switches and at the end take time.
@@ -61,7 +63,10 @@ the rates of their links. The bandit forecasts with the same simulator, at anoth
 "DiLoCo n" is `diloco(n, outer=isotropic, codec=int4)`. "streaming n" is `streaming_diloco` with the same arguments, two
 fragments and an overlap of n/2 steps. The learning rate is constant. Of four rates that differ by factors of 2, it is
 the lowest with which `allreduce` came within 2% of the best loss, on another seed. The bandit's constants were chosen
-on the first two tasks, with these networks and seeds. The held-out tasks were first trained after that."""
+on the first two tasks, with these networks and seeds. The held-out tasks were first trained after that.
+
+The Muon tasks were picked, on seed 0, because the prior is wrong there. Their rate was chosen at 2,400 steps, on
+Fashion-MNIST from only two. To save time, they have one network, two fixed strategies and no ladder."""
 
 
 class Run(Struct, frozen=True, omit_defaults=True):
@@ -70,6 +75,7 @@ class Run(Struct, frozen=True, omit_defaults=True):
     Attributes:
         steps: until the target loss; 0 if it was not reached.
         used: the first step and the short name of each strategy that a policy chose.
+        target: of ``allreduce``, the loss that the others must reach.
     """
 
     task: str
@@ -79,6 +85,7 @@ class Run(Struct, frozen=True, omit_defaults=True):
     steps: int
     seconds: float = 0.0
     used: tuple[tuple[int, str], ...] = ()
+    target: float = 0.0
 
 
 class Curve:
@@ -141,7 +148,6 @@ class Trainings:
         self._finished = FinishedRuns(path, Run)
         self._data = data
         self._steps = steps
-        self._targets: dict[tuple[str, int], float] = {}
 
     def run(self, task: str, seed: int, who: str, mix: tuple[str, ...] = ()) -> Run:
         for run in self._finished.all:
@@ -160,31 +166,36 @@ class Trainings:
         replicas = Replicas(TASKS[task], self._data, seed, strategy)
         return replicas, Curve(replicas)
 
-    def _target(self, task: str, seed: int) -> float:
-        if (task, seed) not in self._targets:
-            replicas, curve = self._replicas(task, seed, "allreduce")
-            for _ in range(self._steps):
-                replicas.step()
-                self._targets[task, seed] = min(curve.after_step(), self._targets.get((task, seed), math.inf))
-        return self._targets[task, seed]
+    def _length(self, task: str) -> int:
+        return self._steps * (2 if TASKS[task].is_long else 1)
+
+    def _exact(self, task: str, seed: int) -> Run:
+        replicas, curve = self._replicas(task, seed, "allreduce")
+        losses = []
+        for _ in range(self._length(task)):
+            replicas.step()
+            losses.append(curve.after_step())
+        return Run(task, seed, "allreduce", (), 1 + losses.index(min(losses)), target=min(losses))
 
     def _fixed(self, task: str, seed: int, who: str) -> Run:
-        target = self._target(task, seed)
+        if who == "allreduce":
+            return self._exact(task, seed)
+        target = self.run(task, seed, "allreduce").target
         replicas, curve = self._replicas(task, seed, FIXED[who])
-        while replicas.steps < _LIMIT * self._steps:
+        while replicas.steps < self._length(task) + _SPARE * self._steps:
             replicas.step()
             if curve.after_step() <= target:
                 return Run(task, seed, who, (), replicas.steps)
         return Run(task, seed, who, (), 0)
 
     def _with_policy(self, task: str, seed: int, who: str, mix: tuple[str, ...]) -> Run:
-        target = self._target(task, seed)
+        target = self.run(task, seed, "allreduce").target
         clock = Clock(mix, seed)
         meter = Meter(clock)
         policy = Rule(clock) if who == "ladder" else Learner(Auto(who, seed=seed), clock, meter)
         replicas, curve = self._replicas(task, seed, policy.strategy)
         used: list[tuple[int, str]] = []
-        while replicas.steps < _LIMIT * self._steps:
+        while replicas.steps < self._length(task) + _SPARE * self._steps:
             strategy = policy.strategy
             if not used or used[-1][1] != _short(strategy):
                 used.append((replicas.steps, _short(strategy)))
@@ -194,16 +205,27 @@ class Trainings:
         return Run(task, seed, who, mix, 0, used=tuple(used))
 
 
+def _spread(values: Sequence[float], form: str) -> str:
+    return f"{median(values):{form}} ({min(values):{form}} to {max(values):{form}})"
+
+
+def _ratios(own: list[float], fixed: Sequence[list[float]]) -> list[float]:
+    """Divides the time of each seed by that of the fixed strategy which is fastest on the other seeds."""
+    best = [min(fixed, key=lambda times: sum(times[:i] + times[i + 1 :]))[i] for i in range(len(own))]
+    return [x / least if math.isfinite(x) else x for x, least in zip(own, best, strict=True)]
+
+
 def compare(trainings: Trainings, task: str, mixes: Sequence[tuple[str, ...]], seeds: Sequence[int]) -> Section:
+    fixed = _ON_LONG_TASKS if TASKS[task].is_long else tuple(FIXED)
+    policies = POLICIES[:1] if TASKS[task].is_long else POLICIES
     times = {
-        who: [sorted(trainings.seconds(task, seed, who, mix) for seed in seeds) for mix in mixes]
-        for who in (*FIXED, *POLICIES)
+        who: [[trainings.seconds(task, seed, who, mix) for seed in seeds] for mix in mixes]
+        for who in (*fixed, *policies)
     }
-    best = [min(median(times[who][column]) for who in FIXED) for column in range(len(mixes))]
-    cells = [(who, *(f"{median(x):,.0f} ({x[0]:,.0f} to {x[-1]:,.0f})" for x in row)) for who, row in times.items()]
-    for who in POLICIES:
-        ratios = (median(x) / least for x, least in zip(times[who], best, strict=True))
-        cells.append((f"**{who} / best fixed**", *(f"{ratio:.2f}" for ratio in ratios)))
+    cells = [(who, *(_spread(x, ",.0f") for x in row)) for who, row in times.items()]
+    for who in policies:
+        ratios = (_ratios(x, [times[other][column] for other in fixed]) for column, x in enumerate(times[who]))
+        cells.append((f"**{who} / best fixed**", *(_spread(x, ".2f") for x in ratios)))
     return Section(title=TASKS[task].title, headers=("seconds", *map(", ".join, mixes)), cells=tuple(cells))
 
 
@@ -216,7 +238,7 @@ def main() -> None:
     if options.quick:
         sections = [compare(trainings, "images", MIXES[-1:], (1,))]
     else:
-        sections = [compare(trainings, task, MIXES, (1, 2, 3)) for task in TASKS]
+        sections = [compare(trainings, task, MIXES[: 1 if TASKS[task].is_long else None], (1, 2, 3)) for task in TASKS]
     pages.write(options.folder, "policies", "The bandit beside the ladder and fixed strategies", ABOUT, sections, where)
 
 

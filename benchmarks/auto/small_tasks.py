@@ -1,4 +1,4 @@
-"""Four small trainings whose strategy can change. The replicas are stacked, so a step of all takes a millisecond."""
+"""Six small trainings whose strategy can change. The replicas are stacked, which makes a step of all quick."""
 
 from __future__ import annotations
 
@@ -73,6 +73,38 @@ def _rentals(data: Path) -> Split:
     return x, (counts - counts.mean()) / counts.std()
 
 
+class _Muon(AdamW):
+    """``torch.optim.Muon`` with ``match_rms_adamw`` for stacked matrices, in float32. The biases get AdamW."""
+
+    def __init__(self, parameters: list[nn.Parameter], lr: float) -> None:
+        super().__init__(parameters[1::2], lr, fused=True)
+        self._matrices = parameters[::2]
+
+    @torch.no_grad()
+    def step(self, closure: Any = None) -> Any:
+        super().step()
+        for p in self._matrices:
+            assert p.grad is not None
+            momentum = self.state[p].setdefault("momentum", torch.zeros_like(p)).lerp_(p.grad, 0.05)
+            lr = self.defaults["lr"]
+            update = p.grad.lerp(momentum, 0.95)
+            distinct = update[:1] if update[1:].equal(update[:-1]) else update
+            p.mul_(1 - 0.1 * lr).sub_(_orthogonal(distinct), alpha=0.2 * lr * max(p.shape) ** 0.5)
+            p.grad = None
+
+
+def _orthogonal(x: Tensor) -> Tensor:
+    """Makes Muon's five Newton-Schulz steps."""
+    if x.shape[1] > x.shape[2]:
+        return _orthogonal(x.mT).mT
+    x = x / x.norm(dim=(1, 2), keepdim=True).clamp(min=1e-7)
+    x = functional.hardshrink(x, 1e-12).contiguous()  # (subnormal products are slow)
+    for _ in range(5):
+        gram = x @ x.mT
+        x = torch.baddbmm(x, torch.baddbmm(gram, gram, gram, beta=-4.775, alpha=2.0315), x, beta=3.4445)
+    return x
+
+
 @dataclass(frozen=True)
 class Task:
     """An MLP with two hidden layers, at a constant learning rate. Targets that are floats make it a regression."""
@@ -81,6 +113,7 @@ class Task:
     load: Callable[[Path], Split]
     lr: float
     optimizer: Callable[..., Optimizer] = partial(AdamW, fused=True)  # noqa: RUF009
+    is_long: bool = False
 
 
 TASKS: Final = {
@@ -88,6 +121,8 @@ TASKS: Final = {
     "characters": Task("The next character of Shakespeare with AdamW", _characters, 0.008),
     "intents": Task("Banking77 with AdamW (held out)", _intents, 0.004),
     "rentals": Task("Bike rentals with SGD (held out)", _rentals, 0.025, partial(SGD, momentum=0.9)),
+    "muon-images": Task("Fashion-MNIST with Muon", _images, 0.004, _Muon, is_long=True),
+    "muon-characters": Task("The next character of Shakespeare with Muon", _characters, 0.004, _Muon, is_long=True),
 }
 
 

@@ -33,6 +33,8 @@ from stretto.autotune.pace import PaceMeter, is_long_wait
 from stretto.autotune.review_cost import review_seconds
 from stretto.core import Network
 from stretto.monitoring.metrics import ClusterMetrics, LossTrend
+from stretto.transport.report import Report
+from stretto.transport.tcp_info import PeerStats
 
 PHASE: Final = 60.0
 """Seconds after which a changing network becomes the next one of its mix."""
@@ -159,10 +161,14 @@ class Learner:
         self._clock = clock
         position: Any = SimpleNamespace(rank=0, size=AGENTS, world=SimpleNamespace(hosts=tuple(range(AGENTS))))
         state: Any = SimpleNamespace(network=clock.link, switch_request=self)
-        peers: Any = SimpleNamespace(broadcast_tensors=lambda *_: None)
+        peers: Any = SimpleNamespace(broadcast_tensors=lambda *_: None, statistics=self._statistics)
         self._reviews = ForecastReviews(auto, position, state, peers, meter)
         model = nn.ParameterList(torch.empty(info.shape, device="meta") for info in PARAMETERS)
         self.strategy = self._reviews.choose_first([model], "tcp", lambda strategy: strategy != "asp")
+
+    def _statistics(self) -> Report:
+        link = self._clock.link
+        return Report(peers=(PeerStats(1, link.delay, link.rate, saturated=True, sent=0, retransmitted=0),))
 
     def on_step(self) -> None:
         self._reviews.on_step()

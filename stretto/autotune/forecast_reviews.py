@@ -1,7 +1,7 @@
 """Reviews of the strategy for the policies that use forecasts (:mod:`stretto.autotune.tuner`), and for replays.
 
 A review is due when the time set by the last decision is over, or earlier if steps take much more or less time than
-expected.
+expected, or the links have recovered.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from stretto.autotune import Auto, Decision, StepTimes, StrategyForecasts, Tuner
 from stretto.autotune.forecast import shapes_of
 from stretto.autotune.policies import FIRST_ARM
 from stretto.autotune.progress_model import local_steps
+from stretto.autotune.recovery import Recovery
 from stretto.autotune.step_times import Slowdown
 from stretto.core import Network
 from stretto.monitoring.metrics import ClusterMetrics
@@ -44,6 +45,7 @@ class ForecastReviews:
         self._review_after, self._expected_step_seconds, self._review_seconds = 1.0, 0.0, 0.0
         self._forecasts: StrategyForecasts | None = None
         self._slowdown = Slowdown(0.0, 0, 0.0)
+        self._recovery = Recovery()
 
     def choose_first(self, models: Sequence[nn.Module], link: str, possible: Callable[[str], bool]) -> str:
         parameters, buffers = shapes_of(*models)
@@ -72,6 +74,8 @@ class ForecastReviews:
         is_first = not self._tuner.reviews and self._state.switch_request.strategy == FIRST_ARM
         if steps and (is_first or self._slowdown.is_seen(steps, seconds)):
             return True
+        if steps and self._recovery.is_seen(seconds, self._peers.statistics):
+            return True
         if steps < least or seconds < MIN_SECONDS_PER_REVIEW_SECOND * self._review_seconds:
             return False
         return seconds >= self._review_after or self._step_times.are_unexpected(
@@ -97,6 +101,7 @@ class ForecastReviews:
         assert self._forecasts is not None
         own = metrics.agents[self._position.rank]
         self._review_after = decision.pause
+        self._recovery = Recovery(own.links if local_steps(decision.strategy) else ())
         usual = self._expected_step_seconds = decision.step_seconds * metrics.relative_step_time(self._position.rank)
         if decision.strategy == decision.before:  # (a forecast that stays wrong must not call review after review)
             usual = max(usual, own.seconds / max(1.0, own.steps))

@@ -78,7 +78,8 @@ class Bandit:
     """Thompson sampling: draws the progress of each strategy from its estimated distribution, and takes the best draw.
 
     Thompson: On the likelihood that one unknown probability exceeds another in view of the evidence of two samples,
-    Biometrika 1933. The estimates begin at forecasts, so there is little to explore. By default it chooses among
+    Biometrika 1933. The estimates begin at forecasts. From step 512 on, the agents test them at doubling intervals, by
+    training with a more exact strategy for a while. By default it chooses among
     ``allreduce``, ``allreduce(codec=int8)``, and ``diloco`` and ``streaming_diloco`` with ``outer=isotropic``,
     ``codec=int4`` and several intervals.
 

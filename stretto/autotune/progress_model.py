@@ -75,6 +75,13 @@ class GaussianEstimate:
             for j, other in enumerate(gains):
                 self._covariance[i][j] -= gain * other / variance
 
+    def shift(self, terms: Terms, change: float) -> None:
+        """Moves the mean of a sum, mostly by its least certain numbers. The covariance stays."""
+        weights = self._weights(terms)
+        variance = self.predict(terms).deviation ** 2
+        for index, row in enumerate(self._covariance):
+            self._means[index] += change * sum(row[i] * weight for i, weight in weights) / variance
+
     def widen(self, share: float, only: str | None = None) -> None:
         """Moves the variance of each number, or of one, towards that of its prior by ``share``: it may have changed."""
         for i, name in enumerate(self._names):

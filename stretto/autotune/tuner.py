@@ -13,7 +13,8 @@ At each *review* the tuner
 How progress is estimated: let E be the number of samples that ``allreduce`` would have needed for the progress so far.
 If the loss follows a power law, its logarithm falls by b / E with each further sample of ``allreduce``, and by
 b / E · exp(-x) with a sample of a strategy that needs exp(x) times as many samples. So the slopes of the loss under
-several strategies determine x of each strategy and b, which all share.
+several strategies determine x of each strategy and b, which all share. The bandit also measures x directly
+(:mod:`stretto.autotune.comparisons`).
 """
 
 from __future__ import annotations
@@ -22,12 +23,15 @@ import math
 import random
 from collections.abc import Callable
 from dataclasses import astuple
+from functools import partial
 from statistics import NormalDist
 from typing import Any, Final, TypeAlias
 
 from stretto.autotune.auto import Auto
+from stretto.autotune.belief_tests import BeliefTests
 from stretto.autotune.budget import is_trial, regret
-from stretto.autotune.candidates import MIN_GAIN, Candidate, TrainingPhase, min_steps, neighbours_of
+from stretto.autotune.candidates import MIN_GAIN, Candidate, TrainingPhase, best_index, min_steps, neighbours_of
+from stretto.autotune.comparisons import Comparison
 from stretto.autotune.decision import Decision
 from stretto.autotune.ladder import Ladder
 from stretto.autotune.policies import FIRST_ARM, Bandit, Greedy
@@ -91,6 +95,7 @@ class Tuner:
         self._trend = self._last_loss = LossTrend()
         self._loss_rose = self._on_trial = False
         self._last_forecast = 0.0
+        self._tests = BeliefTests(auto.budget)
 
     def choose_first(self, forecast: ForecastSpeed) -> str:
         """Returns the strategy to begin with. Uncertain forecasts count less.
@@ -115,7 +120,8 @@ class Tuner:
         """
         configured, current = self._auto.strategies, metrics.strategy
         variants = (*neighbours_of(current), *with_ring_order(configured, metrics)) if not self._auto.recorded else ()
-        return tuple(dict.fromkeys((*(() if current in configured else (current,)), *configured, *variants)))
+        compared = (self._tests.running.arm,) if self._tests.running else ()
+        return tuple(dict.fromkeys((*(() if current in configured else (current,)), *configured, *variants, *compared)))
 
     def decide(self, metrics: ClusterMetrics, forecast: ForecastSpeed, expected: float | None = None) -> Decision:
         """Learns from the metrics since the last review, and chooses a strategy.
@@ -125,14 +131,18 @@ class Tuner:
             expected: forecast of the speed since the last review; by default that of the current strategy from now on.
         """
         self._learn(metrics, expected or forecast(metrics.strategy))
-        candidates = self._candidates(
+        estimate = partial(
+            self._candidates,
             self.candidates(metrics),
             lambda strategy: forecast(strategy) or (metrics.speed if strategy == metrics.strategy else None),
             max(_MIN_STEPS, metrics.step),
         )
+        candidates = estimate()
         current = next(i for i, one in enumerate(candidates) if one.strategy == metrics.strategy)
         if self._on_trial:
             self._spent += metrics.seconds * regret(candidates, current)
+        if ended := self._test_belief(metrics, candidates):
+            candidates = estimate()
         phase = TrainingPhase(
             candidates=candidates,
             current=current,
@@ -140,13 +150,14 @@ class Tuner:
             elapsed=self._elapsed,
             random=self._draw_quantiles(candidates),
         )
-        chosen = self._choose(phase, metrics.samples_per_step)
-        self._on_trial = is_trial(candidates, chosen) and not self._loss_rose  # leaving a rising loss is no trial
+        chosen = best_index(candidates) if ended else self._choose(phase, metrics.samples_per_step)
+        # Leaving a rising loss is no trial, and a comparison counts its own cost.
+        self._on_trial = is_trial(candidates, chosen) and not (self._loss_rose or self._tests.running)
         self._pause = min(2 * self._pause, _MAX_PAUSE) if chosen == current else _MIN_PAUSE
         if chosen != current:
             self._trend = LossTrend()  # each strategy has its own slope
         self._last_forecast = forecast(candidates[chosen].strategy) or 0.0
-        pause = self._pause
+        pause = min(self._pause, self._tests.pause)
         if self._on_trial:
             pause = min(pause, self._auto.budget.remaining(self._spent, self._elapsed))
         gain = math.exp(candidates[chosen].progress.mean - candidates[current].progress.mean)
@@ -157,7 +168,7 @@ class Tuner:
             before=metrics.strategy,
             strategy=candidates[chosen].strategy,
             shares=self._shares(metrics),
-            why=self._reason(metrics, candidates, current, chosen),
+            why=self._reason(metrics, candidates, current, chosen) + _describe(ended),
             pause=pause,
             step_seconds=_seconds(candidates[chosen], metrics.samples_per_step),
             gain=gain,
@@ -183,6 +194,7 @@ class Tuner:
             astuple(self._trend),
             astuple(self._last_loss),
             self._last_forecast,
+            self._tests.state(),
         ]
 
     def load(self, state: Any) -> None:
@@ -190,11 +202,29 @@ class Tuner:
             return
         plain, forecast_errors, progress_terms, trend, last_loss, *newer = state
         self._last_forecast = newer[0] if newer else 0.0
+        if newer[1:] and self._compares:
+            self._tests.load(newer[1])
         self.reviews, self._progress, self._spent, self._elapsed, self._pause, self._on_trial, tried = plain
         self._seconds_tried = dict(tried)
         self._forecast_errors.load(forecast_errors)
         self._progress_terms.load(progress_terms)
         self._trend, self._last_loss = LossTrend(*trend), LossTrend(*last_loss)
+
+    @property
+    def _compares(self) -> bool:
+        return isinstance(self._policy, Bandit) and not self._auto.recorded
+
+    def _test_belief(self, metrics: ClusterMetrics, candidates: tuple[Candidate, ...]) -> Comparison | None:
+        """Returns the comparison that ends at this review, if any, and adopts its result."""
+        left = self._auto.grace + self._auto.share * self._elapsed - self._spent
+        ended = self._tests.review(metrics, candidates, left) if self._compares else None
+        if ended:
+            self._spent += self._tests.cost
+            extras = {one.strategy: one.extra_samples.mean for one in candidates}
+            arm, rival = extra_samples(ended.arm), extra_samples(ended.rival)
+            difference = {name: arm.get(name, 0.0) - rival.get(name, 0.0) for name in (*arm, *rival)}
+            self._progress_terms.shift(difference, ended.worth - (extras[ended.arm] - extras[ended.rival]))
+        return ended
 
     def _choose(self, phase: TrainingPhase, samples: float) -> int:
         """Returns the index of the chosen candidate. ``samples``: of all agents in a step."""
@@ -203,6 +233,8 @@ class Tuner:
             strategies = [one.strategy for one in candidates]
             done = self.reviews >= len(recorded)
             return phase.current if done else strategies.index(recorded[self.reviews].strategy)
+        if self._tests.running:
+            return [one.strategy for one in candidates].index(self._tests.running.rival)
         if self._loss_rose:
             return _safer_index(candidates, phase.current)
         chosen = self._policy.choose(phase)
@@ -293,6 +325,8 @@ class Tuner:
         """Returns the reason of a decision as a sentence for the user."""
         slow = metrics.describe_bottleneck()
         reasons = [f"agents waited {metrics.waiting_share:.0%} of the time"] + ([slow] if slow else [])
+        if rates := [link.rate for row in metrics.agents for link in row.links if link.rate]:
+            reasons.append(f"lowest rate {8e-6 * min(rates):,.1f} Mbit/s")
         if self._loss_rose:
             reasons.append("the loss has risen")
         if chosen == current:
@@ -301,8 +335,18 @@ class Tuner:
             what = f"{metrics.strategy} → {candidates[chosen].strategy}"
             gain = math.exp(candidates[chosen].progress.mean - candidates[current].progress.mean)
             trial = is_trial(candidates, chosen)
-            reasons.append("on trial" if trial else f"expected {gain:.3g} times the progress per second")
+            purpose = "on trial" if trial else f"expected {gain:.3g} times the progress per second"
+            reasons.append("to compare what both learn" if self._tests.running else purpose)
         return f"step {metrics.step:,}: {what}: {'; '.join(reasons)}"
+
+
+def _describe(ended: Comparison | None) -> str:
+    if ended is None:
+        return ""
+    return (
+        f"; learned that a sample with {ended.rival} is worth about {math.exp(ended.worth):.2g} with {ended.arm} "
+        f"(before: {math.exp(ended.believed):.2g})"
+    )
 
 
 def _safer_index(candidates: tuple[Candidate, ...], current: int) -> int:

@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import json
+import math
 import random
+from itertools import pairwise
 from statistics import pstdev
 
 import pytest
 
 from benchmarks.auto.virtual_time import PHASE, Clock, Learner, Meter
-from stretto.autotune import Auto, StrategyForecasts, Tuner
+from stretto.autotune import Auto, Decision, StrategyForecasts, Tuner
 from stretto.autotune.policies import ARMS, FIRST_ARM
 from stretto.autotune.progress_model import Gaussian, GaussianEstimate
+from stretto.autotune.recovery import Recovery
 from stretto.autotune.step_times import Slowdown
 from stretto.core import Network, ParameterInfo
-from stretto.monitoring.metrics import AgentMetrics, ClusterMetrics, LossTrend
+from stretto.monitoring.metrics import AgentMetrics, ClusterMetrics, LinkMetrics, LossTrend
+from stretto.transport.report import Report
+from stretto.transport.tcp_info import PeerStats
 
 
 def measured(strategy: str, speed: float = 100.0, level: float = 0.0) -> ClusterMetrics:
@@ -93,3 +99,57 @@ def test_it_switches_within_two_exchanges_of_a_slowdown() -> None:
                 learner.decide(meter.report(FIRST_ARM), clock.review(FIRST_ARM))
                 meter.restart()
     assert learner.strategy.startswith("streaming") and slow in (1, 2)
+
+
+def train(worth: float, *, slower: float = 1.0, resumes: bool = False, policy: str = "bandit") -> list[Decision]:
+    """The loss follows a power law. With local steps, a step takes a second and has this ``worth``."""
+
+    def speed(strategy: str) -> float:
+        return 1.0 if strategy == FIRST_ARM else 1 / slower
+
+    auto, noise = Auto(policy, among=f"allreduce; {FIRST_ARM}"), random.Random(0)
+    tuner, strategy, step, steps, progress, decisions = Tuner(auto), FIRST_ARM, 0, 8, 0.0, []
+    while step < 3000:
+        loss = LossTrend()
+        for _ in range(steps):
+            step, progress = step + 1, progress + (worth if strategy == FIRST_ARM else 1)
+            loss = loss.add_point(step / 1000, noise.gauss(-0.3 * math.log(progress), 0.01))
+        row = AgentMetrics(steps=steps, samples=steps, seconds=steps / speed(strategy), loss=loss)
+        speeds = {one: speed(one) for one in auto.strategies}
+        decisions.append(decision := tuner.decide(ClusterMetrics(step, step, strategy, (row,)), speeds.get))
+        strategy, steps = decision.strategy, max(8, round(decision.pause / decision.step_seconds))
+        if resumes:
+            state, tuner = json.dumps(tuner.state()), Tuner(auto)
+            tuner.load(json.loads(state))
+    return decisions
+
+
+def comparisons(decisions: list[Decision]) -> list[int]:
+    return [one.step for one in decisions if "to compare" in one.why]
+
+
+def test_it_learns_that_its_first_arm_is_the_wrong_one() -> None:
+    decisions = train(0.5, slower=1.2)
+    assert {one.strategy for one in decisions if one.step > 600} == {"allreduce"}
+    assert sum("learned that" in one.why for one in decisions) == 1
+
+
+def test_comparisons_with_a_worse_arm_become_rarer_and_keep_the_budget() -> None:
+    decisions = train(2.0)
+    first, second, *_ = comparisons(decisions)
+    exact = sum(after.step - one.step for one, after in pairwise(decisions) if one.strategy == "allreduce")
+    assert second >= 2 * first and exact / 2 < 0.05 * 3000
+
+
+def test_a_far_slower_arm_is_not_compared_and_other_policies_compare_nothing() -> None:
+    assert not comparisons(train(0.5, slower=4) + train(0.5, policy="greedy"))
+
+
+def test_a_comparison_goes_on_after_a_resume() -> None:
+    assert train(0.5, slower=1.2, resumes=True) == train(0.5, slower=1.2)
+
+
+@pytest.mark.parametrize(("rates", "is_seen"), [((1e7, 1e7), True), ((1e7, 2e5), False), ((), False)])
+def test_a_review_is_due_when_the_slowest_link_has_recovered(rates: tuple[float, ...], is_seen: bool) -> None:
+    report = Report(peers=tuple(PeerStats(uid, 0.01, rate, True, 0, 0) for uid, rate in enumerate(rates)))
+    assert Recovery([LinkMetrics(), LinkMetrics(0.01, 1e5)]).is_seen(3.0, lambda: report) == is_seen

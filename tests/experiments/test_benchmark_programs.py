@@ -50,7 +50,7 @@ def test_the_programs_of_a_folder_run_until_one_fails(monkeypatch: pytest.Monkey
     started = []
     monkeypatch.setattr("subprocess.call", lambda command: started.append(command[2:]) or 3 * (len(started) == 2))
     assert command_line.main(["auto", "--quick"]) == 3
-    assert started == [["benchmarks.auto.changing_link", "--quick"], ["benchmarks.auto.extra_samples", "--quick"]]
+    assert started == [["benchmarks.auto.extra_samples", "--quick"], ["benchmarks.auto.ladder", "--quick"]]
 
 
 def test_every_page_names_a_command_that_exists() -> None:
