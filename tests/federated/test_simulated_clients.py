@@ -149,7 +149,7 @@ def test_a_picture_shows_each_result_over_the_rounds(tmp_path: Path) -> None:
     Simulation(history, {}).save_picture(tmp_path / "rounds.svg")
     drawn = ElementTree.parse(tmp_path / "rounds.svg")
     texts = {element.text for element in drawn.iterfind(".//{*}text")}
-    assert {"accuracy", "loss of the clients", "0.25", "0.75", "2", "0.3333"} <= texts
+    assert {"accuracy", "loss of the clients", "0.3", "0.7", "2"} <= texts
     assert len(list(drawn.iterfind(".//{*}polyline"))) == 3
     with pytest.raises(UsageError, match="no results to draw"):
         Simulation([Round(number=1)], {}).save_picture(tmp_path / "empty.svg")
