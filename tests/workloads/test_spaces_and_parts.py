@@ -69,3 +69,16 @@ def test_parts_keep_their_roles(tmp_path: Path) -> None:
         (tmp_path / f"{name}.csv").write_text(f"text,label\n{name},x")
     found = find_tables(tmp_path)
     assert [table.column(0) for table in found.train + found.test] == [["train1", "train2"], ["test1", "test2"]]
+
+
+def test_a_numbered_test_with_other_columns_is_left_out(tmp_path: Path) -> None:
+    for name, text in {"train": "text,label\na,x", "test1": "text,label\nb,x", "test2": "id,text\n1,c"}.items():
+        (tmp_path / f"{name}.csv").write_text(text)
+    assert [table.rows for table in find_tables(tmp_path).test] == [[["b", "x"]]]
+
+
+def test_two_folds_are_not_joined(tmp_path: Path) -> None:
+    for name, text in {"train1": "a", "test1": "b", "train2": "b", "test2": "a"}.items():
+        (tmp_path / f"{name}.csv").write_text(f"text,label\n{text},x")
+    with pytest.raises(DataError, match="versions or folds"):
+        find_tables(tmp_path)

@@ -38,7 +38,7 @@ def join_parts(parts: Sequence[Table]) -> Table:
     if not others:
         return first
     aligned = [first, *(_align(part, first) for part in others)]
-    _check_distinct(aligned)
+    check_distinct(aligned)
     lines = list[int]()
     files = list[tuple[int, str]]()
     for part in aligned:
@@ -65,10 +65,16 @@ def _align(part: Table, first: Table) -> Table:
             f"{part.name} has {len(own)} columns, and {first.name} has {len(wanted)}; give all parts the same "
             "columns, or name one file"
         )
+    names = {name for name in part.header if name in first.header and name and not is_number(name)}
+    if names.difference(*first.rows, *part.rows):  # (so both first rows are headers)
+        raise DataError(
+            f"{part.name} has the columns {', '.join(part.header)}, and {first.name} has {', '.join(first.header)}; "
+            "give all parts the same columns, or name one file"
+        )
     return part.without_names()
 
 
-def _check_distinct(parts: Sequence[Table]) -> None:
+def check_distinct(parts: Sequence[Table]) -> None:
     """Joined versions or folds of the same data would have their test rows among those for training."""
     seen = set[tuple[str, ...]]()
     for part in parts:

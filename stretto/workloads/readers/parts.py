@@ -12,7 +12,8 @@ from stretto.core.logging import logger
 from stretto.errors import DataError
 from stretto.workloads.readers.choices import NONE, Choices, simplify
 from stretto.workloads.readers.files import MOST_BYTES
-from stretto.workloads.readers.numbered_parts import are_parts, group_parts, join_parts
+from stretto.workloads.readers.numbered_parts import are_parts, check_distinct, group_parts, join_parts
+from stretto.workloads.readers.spaced_columns import SPACE
 from stretto.workloads.readers.table import Table
 from stretto.workloads.readers.table_formats import SUFFIXES, Tables, read_tables
 
@@ -121,13 +122,32 @@ def find_tables(
     if len(alone) == 1:
         return _tables_of_file(alone[0], read_tables(alone[0], most), choices, roles, most)
     files = find_files(path, suffixes, choices, roles, group=group_parts)
-    parts = {TRAIN: files.train, TEST: files.test, DEV: files.dev}
+    train = [_one_table(file, TRAIN, most) for file in files.train]
+    if has_parts := _are_parts_in(path, files.train):
+        train = [join_parts(train)]
 
     def read(role: str, some: list[Path]) -> list[Table]:
-        tables = [_one_table(file, role, most) for file in some]
-        return [join_parts(tables)] if are_parts(some) and some[0].parent == path else tables
+        """Beside one file for training, numbered ones may be different tests. Then the first is taken."""
+        tables = (_one_table(file, role, most, spaces=train[0].separator == SPACE) for file in some)
+        if not _are_parts_in(path, some):
+            return list(tables)
+        first = next(tables)
+        try:
+            joined = join_parts([first, *tables])
+        except DataError as e:
+            if has_parts:
+                raise
+            logger.warning("only %s is used, since %s", first.name, e)
+            return [first]
+        if has_parts:
+            check_distinct([*train, joined])
+        return [joined]
 
-    return Parts(**{role: read(role, some) for role, some in parts.items()})
+    return Parts(train, read(TEST, files.test), read(DEV, files.dev))
+
+
+def _are_parts_in(folder: Path, files: Sequence[Path]) -> bool:
+    return are_parts(files) and files[0].parent == folder
 
 
 def _only_data(folder: Path, suffixes: Collection[str]) -> list[Path]:
@@ -166,8 +186,8 @@ def _tables_of_file(path: Path, tables: Tables, choices: Choices, roles: Collect
     return Parts(**{role: read(role, name) for role, name in names.items()})
 
 
-def _one_table(path: Path, role: str, most: int) -> Table:
-    return _choose_table(path, read_tables(path, most), role)
+def _one_table(path: Path, role: str, most: int, *, spaces: bool = True) -> Table:
+    return _choose_table(path, read_tables(path, most, spaces=spaces), role)
 
 
 def _choose_table(path: Path, tables: Tables, role: str) -> Table:

@@ -35,8 +35,8 @@ def parse_spaced(text: str, name: str) -> Table | None:
 
 
 def _find_field(sample: list[str]) -> re.Pattern[str] | None:
-    separated = sum(not SEPARATORS.keys().isdisjoint(_QUOTED.sub("", line)) for line in sample)
-    if 2 * separated >= len(sample):
+    are_separated = [not SEPARATORS.keys().isdisjoint(_QUOTED.sub("", line)) for line in sample]
+    if 2 * sum(are_separated) >= len(sample) or are_separated[0]:
         return None
     for field in _FIELDS:
         widths = [len(field.findall(line)) for line in sample]
