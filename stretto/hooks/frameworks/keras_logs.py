@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+from contextlib import ExitStack
+from functools import partial
 from typing import Any, Final
 
 import torch
 
-from ..intercept.patch import Function, replace
+from ..intercept.patch import Function, replace, replaced
 from ..script.link.leader import Leader
 from ..shared.reasons import Cause, because
 from ..shared.torch_internals import count_ranks
@@ -45,13 +47,25 @@ class KerasLogs:
         with unrecorded:
             own = {name: float(x) for name, x in (logs or {}).items() if _is_number(x)}
             shared = self._average(own) if self._is_shared else own
-        followed = own.keys() & {getattr(callback, "monitor", None) for callback in callbacks.callbacks}
-        if any(abs(own[name] - shared[name]) > _ROUNDING * abs(shared[name]) for name in followed):
+        inexact = {name for name, x in shared.items() if abs(own[name] - x) > _ROUNDING * abs(x)}
+        if any(getattr(callback, "monitor", None) == name for callback in callbacks.callbacks for name in inexact):
             self._controller.training.note_deviation(because(Cause.UNEQUAL_METRICS))
         for name, x in shared.items():
             logs[name] = torch.tensor(x, dtype=torch.float64, device="cpu").item()  # A restart replays this read.
         self._has_replayed = False
-        return original(callbacks, epoch, logs)
+        with ExitStack() as watches:
+            for callback in filter(_is_of_script, callbacks.callbacks if inexact else ()):
+                watches.enter_context(replaced(callback, on_epoch_end=partial(self._watch, callbacks.model, inexact)))
+            return original(callbacks, epoch, logs)
+
+    def _watch(self, model: Any, inexact: set[str], original: Function, /, epoch: int, logs: dict[str, Any]) -> None:
+        """Notice a callback of the script that reads an inexact metric, and then stops or changes the rate."""
+        before = _read_choices(model)
+        original(epoch, watched := _WatchedLogs(logs))
+        logs.clear()
+        logs.update(watched)
+        if watched.names & inexact and _read_choices(model) != before:
+            self._controller.training.note_deviation(because(Cause.UNEQUAL_METRICS))
 
     @property
     def _is_shared(self) -> bool:
@@ -66,6 +80,32 @@ class KerasLogs:
         parts = [(samples, logs) for samples, logs in parts if samples] or [(1, own)]
         total = sum(samples for samples, _ in parts)
         return {name: sum(samples * logs.get(name, x) for samples, logs in parts) / total for name, x in own.items()}
+
+
+class _WatchedLogs(dict[str, Any]):
+    """Logs that remember the ``names`` that were read."""
+
+    names = frozenset[str]()
+
+    def __getitem__(self, name: str) -> Any:
+        self.names |= {name}
+        return super().__getitem__(name)
+
+    def get(self, name: str, default: Any = None) -> Any:
+        self.names |= {name}
+        return super().get(name, default)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (dict(self),)  # (a script may save its logs)
+
+
+def _is_of_script(callback: Any) -> bool:
+    return not str(getattr(callback.on_epoch_end, "__module__", "")).startswith("keras.")
+
+
+@unrecorded
+def _read_choices(model: Any) -> tuple[bool, float]:
+    return bool(model.stop_training), float(getattr(model.optimizer, "learning_rate", 0))
 
 
 def _is_number(x: object) -> bool:
