@@ -10,6 +10,7 @@ from stretto.errors import DataError
 from stretto.workloads import forecast, recommender
 from stretto.workloads.readers import texts
 from stretto.workloads.readers.choices import NONE
+from stretto.workloads.readers.numbered_parts import are_parts
 from stretto.workloads.readers.parts import find_tables
 
 RATINGS = [f" {user:3} {item}  {1 + user * item % 5}" for user in range(40) for item in range(20)]
@@ -75,6 +76,11 @@ def test_a_numbered_test_with_other_columns_is_left_out(tmp_path: Path) -> None:
     for name, text in {"train": "text,label\na,x", "test1": "text,label\nb,x", "test2": "id,text\n1,c"}.items():
         (tmp_path / f"{name}.csv").write_text(text)
     assert [table.rows for table in find_tables(tmp_path).test] == [[["b", "x"]]]
+
+
+def test_only_a_v_by_itself_marks_a_version() -> None:
+    found = [are_parts([Path(f"{stem}1.txt"), Path(f"{stem}2.txt")]) for stem in ("rev", "v", "data_v", "data-v")]
+    assert found == [True, False, False, False]
 
 
 def test_two_folds_are_not_joined(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from stretto.errors import DataError
 from stretto.workloads.readers.numbers import is_number
 from stretto.workloads.readers.table import Table
 
-_NUMBER: Final = re.compile(r"(?<![\dvV])\d+(?=\.\D*$)")
+_NUMBER: Final = re.compile(r"(?<!\d)(?<!\b[vV])(?<!_[vV])\d+(?=\.\D*$)")
 """Ends the name of a part. ``v2`` is a version."""
 
 
