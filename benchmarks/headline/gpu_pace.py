@@ -1,8 +1,9 @@
-"""Times steps at the pace of real GPUs: alone, on two copies of ``stretto join --local``, and on two ranks of DDP.
+"""Times steps at the pace of real GPUs: alone, and on two machines under ``stretto join`` and under DDP.
 
-    python -m benchmarks.headline.gpu_pace
+    python -m benchmarks.headline.gpu_pace      needs root and transformers
 
-It needs an idle machine for 15 minutes.
+Each repetition needs an idle machine for half an hour. Each finished run is a line of gpu-pace.jsonl, and is not
+repeated. Delete that file on another machine, or after a change.
 """
 
 from __future__ import annotations
@@ -11,75 +12,165 @@ import os
 import re
 import subprocess
 import sys
+import time
+from collections.abc import Iterator, Sequence
 from statistics import median
-from tempfile import TemporaryDirectory
-from typing import Final, NamedTuple
+from tempfile import TemporaryDirectory, TemporaryFile
+from typing import Final
+
+from msgspec import Struct
 
 from benchmarks import pages
+from benchmarks.finished_runs import FinishedRuns
 from benchmarks.headline import train_paced
-from benchmarks.headline.settings import ALONE, DDP, JOINED
+from benchmarks.headline.settings import ALONE, DDP, GIGABIT, JOINED, LINKS, SLOW
+from benchmarks.headline.trainings import find_exchange
+from benchmarks.rounds import hosts
 from stretto.errors import ScriptFailed
 from stretto.experiments.benchmarks.tables import Section, machine
+from stretto.lab import Laboratory
 
-_STEPS: Final = {"small": 300, "resnet18": 64, "resnet50": 40, "resnet50x8": 14, "bert": 16}
+ONE_HOST: Final = "one host"
+PLACES: Final = (ONE_HOST, GIGABIT, SLOW)
+_STEPS: Final = {"resnet18": 96, "resnet50": 64, "yolo": 48, "bert": 24, "gpt": 24, "lora": 32, "small": 192}
+_FEWER_STEPS: Final = {ONE_HOST: 3, GIGABIT: 6, SLOW: 16}
+"""Without Stretto, all steps but the first are alike, so their number is divided by this."""
+_PATIENCE_SECONDS: Final = 600
 _LAUNCHERS: Final = {
     ALONE: (),
     JOINED: ("-m", "stretto", "join", "--local=2", "--", sys.executable),
     DDP: ("-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"),
 }
-_HEADERS: Final = ("training", "steps", *_LAUNCHERS, "speedup", "time over DDP's", "idle, joined", "idle, DDP")
+_HEADERS: Final = ("training", *_LAUNCHERS, "speedup", "time over DDP's", "idle, joined", "idle, DDP", "exchange")
 _ABOUT: Final = (
-    "Each loop has the size of a real model, and sleeps for its published step time. The times are from the traces of "
-    "[AdaptDL](https://github.com/petuum/adaptdl) (ResNet-18), [Lucid](https://github.com/S-Lab-System-Group/Lucid) "
-    "(ResNet-50) and [Zeus](https://github.com/ml-energy/zeus) (BERT). Those of the smallest model are made up."
+    "Each training has the size of a real model, and sleeps for its published step time. The times are from the traces "
+    "of [AdaptDL](https://github.com/petuum/adaptdl) (ResNet-18), [Lucid](https://github.com/S-Lab-System-Group/Lucid) "
+    "(ResNet-50) and [Zeus](https://github.com/ml-energy/zeus) (BERT), and from "
+    "[MiniMind](https://github.com/jingyaogong/minimind) (GPT). Those of YOLO and LoRA are estimates, and that of "
+    "the smallest model is made up. Each plans 2,000 steps and stops early. `stretto join` has no options. On the "
+    "links, DDP sends float16. The second half of the steps is timed. That is too short to time the rare exchanges of "
+    "local steps well. A step of divided epochs has twice the samples, so half of its time is shown."
 )
 
 
-class _Pace(NamedTuple):
-    """The time of a step, and the fraction of it in which the cores were idle."""
+class Trial(Struct, frozen=True):
+    """What one run trains, and how."""
 
+    recipe: str
+    system: str
+    place: str
+    steps: int
+    repetition: int
+
+
+class Pace(Struct, frozen=True):
+    """The time for the samples of one step of the script alone, and the fraction of it in which the cores were idle."""
+
+    trial: Trial
     milliseconds: float
     idle: float
+    exchange: str
 
 
-def _measure(system: str, recipe: str, steps: int) -> _Pace:
-    command = [sys.executable, *_LAUNCHERS[system], train_paced.__file__, recipe, str(steps)]
+def list_trials(repetitions: int) -> Iterator[Trial]:
+    for repetition in range(repetitions):
+        for recipe, steps in _STEPS.items():
+            yield Trial(recipe, ALONE, ONE_HOST, steps // _FEWER_STEPS[ONE_HOST], repetition)
+            for place in PLACES:
+                yield Trial(recipe, JOINED, place, steps, repetition)
+                yield Trial(recipe, DDP, place, max(3, steps // _FEWER_STEPS[place]), repetition)
+
+
+def _run_here(system: str, script: Sequence[str]) -> str:
     with TemporaryDirectory() as folder:
         environ = os.environ | {"OMP_NUM_THREADS": "1", "XDG_STATE_HOME": folder, "GLOO_SOCKET_IFNAME": "lo"}
+        command = [sys.executable, *_LAUNCHERS[system], *script]
         done = subprocess.run(command, cwd=folder, env=environ, capture_output=True, text=True, check=False)
-    output = done.stdout + done.stderr
-    found = re.search(r"([\d.]+) ms per step, ([\d.]+) idle", output)
-    if done.returncode or found is None or (system == JOINED and "It matches" not in output):
-        raise ScriptFailed(f"{system} has not trained the model of {recipe}:\n{output}")
-    print(f"{recipe}, {system}: {found[0]}", flush=True)
-    return _Pace(*map(float, found.groups()))
+    if done.returncode:
+        raise ScriptFailed(f"{system} has failed:\n{done.stdout}{done.stderr}")
+    return done.stdout + done.stderr
 
 
-def _compare(recipe: str, steps: int, repetitions: int) -> tuple[str, ...]:
-    runs = [{system: _measure(system, recipe, steps) for system in _LAUNCHERS} for _ in range(repetitions)]
-    times = {system: [run[system].milliseconds for run in runs] for system in _LAUNCHERS}
+def _run_joined(lab: Laboratory, script: Sequence[str]) -> str:
+    deadline = time.monotonic() + _PATIENCE_SECONDS
+
+    def watch() -> None:
+        if time.monotonic() > deadline:
+            raise ScriptFailed(f"stretto join has not ended in {_PATIENCE_SECONDS} s")
+
+    return hosts.join(lab, [["--", sys.executable, *script]] * 2, watch, pause=0.2)
+
+
+def _run_ranks(lab: Laboratory, script: Sequence[str]) -> str:
+    environ = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "tun0", "WORLD_SIZE": "2", "LOCAL_RANK": "0"}
+    environ |= {"MASTER_ADDR": lab.address(0), "MASTER_PORT": "29500"}
+    command = [sys.executable, *script, "float16"]
+    with TemporaryDirectory() as folder, TemporaryFile("a+") as log:
+        ranks = [
+            lab.start(rank, command, cwd=folder, env=environ | {"RANK": str(rank)}, stdout=log, stderr=log)
+            for rank in range(2)
+        ]
+        for process in ranks:
+            process.wait(_PATIENCE_SECONDS)
+        log.seek(0)
+        return log.read()
+
+
+def measure(trial: Trial) -> Pace:
+    script = [train_paced.__file__, trial.recipe, str(trial.steps)]
+    if trial.place == ONE_HOST:
+        output = _run_here(trial.system, script)
+    else:
+        with Laboratory(2, **LINKS[trial.place]) as lab:
+            output = (_run_joined if trial.system == JOINED else _run_ranks)(lab, script)
+    print(f"{trial}\n{output}", flush=True)
+    if not (found := re.findall(r"([\d.]+) ms per step, ([\d.]+) idle", output)):
+        raise ScriptFailed(f"{trial} has failed; its output is above")
+    milliseconds, idle = map(float, found[-1])
+    if "divide each epoch" in output:  # Each machine then has batches of its own.
+        return Pace(trial, milliseconds / 2, idle, "divided epochs")
+    return Pace(trial, milliseconds, idle, "exact" if "It matches" in output else find_exchange(output))
+
+
+def select(paces: Sequence[Pace], recipe: str, system: str, place: str) -> list[Pace]:
+    wanted = recipe, system, ONE_HOST if system == ALONE else place
+    return [pace for pace in paces if (pace.trial.recipe, pace.trial.system, pace.trial.place) == wanted]
+
+
+def _describe(paces: Sequence[Pace], recipe: str, place: str) -> tuple[str, ...]:
+    runs = {system: select(paces, recipe, system, place) for system in _LAUNCHERS}
+    times = {system: median(pace.milliseconds for pace in own) for system, own in runs.items()}
     return (
         train_paced.RECIPES[recipe].title,
-        str(steps),
-        *(f"{median(own):,.0f}" for own in times.values()),
-        f"{median(times[ALONE]) / median(times[JOINED]):.2f}",
-        f"{median(times[JOINED]) / median(times[DDP]):.2f}",
-        *(f"{median(run[system].idle for run in runs):.0%}" for system in (JOINED, DDP)),
+        *(f"{own:,.0f}" for own in times.values()),
+        f"{times[ALONE] / times[JOINED]:.2f}",
+        f"{times[JOINED] / times[DDP]:.2f}",
+        *(f"{median(pace.idle for pace in runs[system]):.0%}" for system in (JOINED, DDP)),
+        "; ".join(dict.fromkeys(pace.exchange for pace in runs[JOINED])),
     )
 
 
 def main() -> None:
     parser = pages.make_parser(__doc__)
-    parser.add_argument("--repetitions", type=int, default=3)
+    parser.add_argument("--repetitions", type=int, default=1)
     options, where = pages.parse(parser), machine()
-    steps, repetitions = ({"small": 20}, 1) if options.quick else (_STEPS, options.repetitions)
-    table = Section(
-        title="Two copies on one host",
-        about=f"Milliseconds per step in the second half of a run; medians of interleaved runs, {repetitions} each.",
-        headers=_HEADERS,
-        cells=tuple(_compare(recipe, count, repetitions) for recipe, count in steps.items()),
-    )
-    pages.write(options.folder, "gpu-pace", "Steps at the pace of a GPU", _ABOUT, [table], where)
+    quick = [Trial("small", system, ONE_HOST, 20, 0) for system in _LAUNCHERS]
+    trials = quick if options.quick else list(list_trials(options.repetitions))
+    finished = FinishedRuns(options.folder / "gpu-pace.jsonl", Pace)
+    for trial in trials:
+        if all(pace.trial != trial for pace in finished.all):
+            finished.add(measure(trial))
+    paces = [pace for pace in finished.all if pace.trial in trials]
+    tables = [
+        Section(
+            title=f"Two machines, {place}",
+            about=f"Milliseconds per step; medians of interleaved runs, {options.repetitions} each.",
+            headers=_HEADERS,
+            cells=tuple(_describe(paces, recipe, place) for recipe in dict.fromkeys(x.recipe for x in trials)),
+        )
+        for place in dict.fromkeys(trial.place for trial in trials)
+    ]
+    pages.write(options.folder, "gpu-pace", "Steps at the pace of a GPU", _ABOUT, tables, where)
 
 
 if __name__ == "__main__":

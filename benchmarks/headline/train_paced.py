@@ -1,12 +1,14 @@
-"""A plain loop with the size and the pace of a real training on a GPU. Sleep stands in for the GPU.
+"""A training with the size and the pace of a real one on a GPU. Sleep stands in for the GPU.
 
-    python train_paced.py RECIPE STEPS
+    python train_paced.py RECIPE STEPS [float16]
 
-It imports nothing of Stretto, and uses DDP under torchrun. It prints the pace of the second half of its steps.
+It plans a long training, stops after STEPS, and prints the pace of their second half. It imports nothing of Stretto.
+With several ranks it uses DDP, which sends float16 if the last argument says so.
 """
 
 from __future__ import annotations
 
+import ctypes
 import os
 import sys
 import time
@@ -16,9 +18,15 @@ from typing import Any, Final, NamedTuple
 import numpy
 import torch
 from torch import Tensor, nn
-from torch.utils.data import DataLoader, TensorDataset
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.utils.data import DataLoader, Dataset
 
 _WIDTH: Final = 64
+_PLANNED_STEPS: Final = 2000
+_DISTINCT_SAMPLES: Final = 4096
+_RANKS: Final = int(os.environ.get("WORLD_SIZE", "1"))
+_M_TRIM_THRESHOLD: Final = -1
+_M_MMAP_THRESHOLD: Final = -3
 
 
 class Recipe(NamedTuple):
@@ -30,14 +38,17 @@ class Recipe(NamedTuple):
     batch: int
     milliseconds: tuple[float, float, float]
     accumulation: int = 1
+    has_trainer: bool = False
 
 
 RECIPES: Final = {
     "small": Recipe("0.1 M weights", 100_000, 8, 128, (5, 10, 20)),
     "resnet18": Recipe("ResNet-18 on a T4", 11_200_000, 62, 128, (43, 60, 103)),
     "resnet50": Recipe("ResNet-50 on an RTX 3090", 25_600_000, 161, 128, (48, 90, 167)),
-    "resnet50x8": Recipe("The same, accumulating eight batches", 25_600_000, 161, 128, (48, 90, 167), accumulation=8),
+    "yolo": Recipe("YOLO nano on an RTX 4090, four batches", 2_600_000, 184, 16, (22, 44, 88), accumulation=4),
     "bert": Recipe("BERT-base on an A40", 109_000_000, 199, 32, (85, 167, 329)),
+    "gpt": Recipe("GPT of 64 M on an RTX 3090, eight batches", 64_000_000, 90, 32, (28, 55, 110), accumulation=8),
+    "lora": Recipe("LoRA `Trainer` of 1 B on an RTX 4090, two batches", 11_300_000, 224, 2, (175, 175, 350), 2, True),
 }
 
 
@@ -50,7 +61,7 @@ class Model(nn.Module):
         columns = recipe.weights // recipe.tensors // _WIDTH
         self.tensors = nn.ParameterList(torch.randn(_WIDTH, columns) / 8 for _ in range(recipe.tensors))
 
-    def forward(self, x: Tensor) -> Tensor:
+    def forward(self, x: Tensor, labels: Tensor) -> dict[str, Tensor]:
         begun = time.perf_counter()
         seconds = float(numpy.interp(len(x) / self.recipe.batch, [0.25, 0.5, 1], self.recipe.milliseconds)) / 1000
         reached: list[float] = []
@@ -64,7 +75,7 @@ class Model(nn.Module):
             if x.requires_grad:
                 x.register_hook(pace_backward)
         _sleep_until(begun + seconds / 3)
-        return x
+        return {"loss": nn.functional.cross_entropy(x, labels)}
 
 
 class LightOptimizer(torch.optim.Optimizer):
@@ -82,42 +93,116 @@ def _sleep_until(moment: float) -> None:
     time.sleep(max(moment - time.perf_counter(), 0))
 
 
-def _read_clocks() -> numpy.ndarray:
-    """Return the time, and how long the mean core has been idle, in seconds."""
-    idle = float(Path("/proc/uptime").read_text().split()[1])
-    return numpy.array([time.perf_counter(), idle / (os.cpu_count() or 1)])
+class Samples(Dataset[dict[str, Tensor]]):
+    """One epoch for the planned steps."""
+
+    def __init__(self, recipe: Recipe) -> None:
+        self._count = _PLANNED_STEPS * recipe.accumulation * recipe.batch
+        self._samples = [{"x": x, "labels": x.argmax()} for x in torch.randn(_DISTINCT_SAMPLES, _WIDTH)]
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __getitem__(self, index: int) -> dict[str, Tensor]:
+        return self._samples[index % _DISTINCT_SAMPLES]
 
 
-def train(recipe: Recipe, steps: int) -> None:
-    torch.manual_seed(0)
-    model: Any = Model(recipe)
-    if (ranks := int(os.environ.get("WORLD_SIZE", "1"))) > 1:
+class Stopwatch:
+    """Times the second half of the steps, until the script could save its model."""
+
+    def __init__(self, steps: int) -> None:
+        self._left = steps
+        self._timed = steps // 2
+        self._begun = self._read_clocks()
+
+    @staticmethod
+    def _read_clocks() -> numpy.ndarray:
+        """Return the time, and how long the mean core has been idle, in seconds."""
+        idle = float(Path("/proc/uptime").read_text().split()[1])
+        return numpy.array([time.perf_counter(), idle / (os.cpu_count() or 1)])
+
+    def count_step(self) -> bool:
+        """Return whether that was the last one."""
+        self._left -= 1
+        if self._left == self._timed:
+            self._begun = self._read_clocks()
+        return not self._left
+
+    def report(self, model: nn.Module) -> None:
+        model.state_dict()  # (if shared steps were local, this waits for an exchange)
+        seconds, idle = self._read_clocks() - self._begun
+        print(f"{1000 * seconds / self._timed:.1f} ms per step, {idle / seconds:.3f} idle")
+
+
+def _run_loop(model: Any, optimizer: LightOptimizer, stopwatch: Stopwatch, *, sends_float16: bool) -> None:
+    recipe = model.recipe
+    if _RANKS > 1:
         torch.distributed.init_process_group("gloo")
-        model = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
-    size = recipe.batch if recipe.accumulation > 1 else recipe.batch // ranks
-    batches = max(1, recipe.accumulation // ranks)
-    samples = steps * batches * size
-    data = TensorDataset(torch.randn(samples, _WIDTH), torch.randint(_WIDTH, (samples,)))
-    optimizer = LightOptimizer(model.parameters(), {"lr": 1e-3})
-    timed = steps // 2
+        model = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True, init_sync=False)
+        if sends_float16:
+            model.register_comm_hook(None, fp16_compress_hook)
+    size = recipe.batch if recipe.accumulation > 1 else recipe.batch // _RANKS
+    batches = max(1, recipe.accumulation // _RANKS)
     total = 0.0
-    clocks = []
-    for number, (x, y) in enumerate(DataLoader(data, size, shuffle=True), 1):
-        if ranks > 1:
+    for number, batch in enumerate(DataLoader(Samples(recipe), size, shuffle=True), 1):
+        if _RANKS > 1:
             model.require_backward_grad_sync = number % batches == 0
-        loss = nn.functional.cross_entropy(model(x), y) / batches
+        loss = model(**batch)["loss"] / batches
         loss.backward()
         total += loss.item()
         if number % batches == 0:
             optimizer.step()
             optimizer.zero_grad()
-            if number // batches in (steps - timed, steps):
-                clocks.append(_read_clocks())
-    seconds, idle = clocks[1] - clocks[0]
-    print(f"{1000 * seconds / timed:.1f} ms per step, {idle / seconds:.3f} idle, loss {total / steps:.3f}")
-    if ranks > 1:
+            if stopwatch.count_step():
+                break
+
+
+def _run_trainer(model: Model, optimizer: LightOptimizer, stopwatch: Stopwatch, *, sends_float16: bool) -> None:
+    from transformers import Trainer, TrainerCallback, TrainingArguments  # noqa: PLC0415  (slow to import)
+
+    class Timing(TrainerCallback):  # type: ignore[misc]
+        def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+            if sends_float16:
+                trainer.model_wrapped.register_comm_hook(None, fp16_compress_hook)
+
+        def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+            control.should_training_stop = stopwatch.count_step()
+
+    arguments = TrainingArguments(
+        per_device_train_batch_size=model.recipe.batch,
+        gradient_accumulation_steps=model.recipe.accumulation // _RANKS,
+        num_train_epochs=1,
+        max_grad_norm=0,
+        use_cpu=True,
+        ddp_find_unused_parameters=False,
+        save_strategy="no",
+        report_to="none",
+        disable_tqdm=True,
+    )
+    trainer: Any = Trainer(
+        model, arguments, train_dataset=Samples(model.recipe), callbacks=[Timing()], optimizers=(optimizer, None)
+    )
+    trainer.train()
+
+
+def _keep_freed_memory() -> None:
+    """A GPU's allocator does so too. Otherwise the cores would handle a page fault for each 1,024 gradients."""
+    libc = ctypes.CDLL(None)
+    libc.mallopt(_M_TRIM_THRESHOLD, 2**31 - 1)
+    libc.mallopt(_M_MMAP_THRESHOLD, 32 << 20)
+
+
+def train(recipe: Recipe, steps: int, *, sends_float16: bool) -> None:
+    _keep_freed_memory()
+    torch.manual_seed(0)
+    model = Model(recipe)
+    stopwatch = Stopwatch(steps)
+    run = _run_trainer if recipe.has_trainer else _run_loop
+    run(model, LightOptimizer(model.parameters(), {"lr": 1e-3}), stopwatch, sends_float16=sends_float16)
+    stopwatch.report(model)
+    if _RANKS > 1:
         torch.distributed.destroy_process_group()
 
 
 if __name__ == "__main__":
-    train(RECIPES[sys.argv[1]], int(sys.argv[2]))
+    train(RECIPES[sys.argv[1]], int(sys.argv[2]), sends_float16=sys.argv[3:] == ["float16"])

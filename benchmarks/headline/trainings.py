@@ -115,7 +115,7 @@ def _describe_forecast(result: Result) -> str:
     return f"{result.forecast:.2f}, {exchange}" if result.forecast else ""
 
 
-def _find_exchange(output: str) -> str:
+def find_exchange(output: str) -> str:
     reduced = r"(?<=all-reduced their )exact|\d bits in \d+"
     local = r"(?<=made )local steps(?: after step \d+)?|\d+ of the steps were local"
     return ", ".join(dict.fromkeys(re.findall(f"{reduced}|{local}", output)))
@@ -149,7 +149,7 @@ class _Hosts:
             seconds=round(max(model.stat().st_mtime for model in models) - max(own[0] for own in times), 1),
             command_seconds=round(command_seconds, 1),
             loss=round(float((self._folder / "0/loss").read_text()), 5),
-            exchange=_find_exchange(output),
+            exchange=find_exchange(output),
             megabytes=round(self._sent / 1e6, 1),
             estimate=float(estimate[1]) if estimate else None,
             forecast=planned.get("speedup"),

@@ -5,10 +5,12 @@ from __future__ import annotations
 import re
 import sys
 from pathlib import Path
+from statistics import median
 
 import pytest
 
 from benchmarks.finished_runs import FinishedRuns
+from benchmarks.headline import gpu_pace, train_paced
 from benchmarks.headline.settings import ALONE, DDP, JOINED, SLOW, TORCHFT
 from benchmarks.headline.trainings import Result, Training
 from stretto.launch.local import run_agents
@@ -86,6 +88,20 @@ def test_the_speedups_of_shared_steps_are_the_measured_ones_and_near_their_forec
         speedup = seconds / result.seconds
         assert f"| {speedup:.2f} ({result.forecast:.2f}, {result.estimate}) |" in text
         assert [result.forecast, result.estimate] == pytest.approx([speedup] * 2, rel=0.15)
+
+
+def test_the_times_of_short_steps_are_the_measured_ones() -> None:
+    text = (README.parent / "docs/benchmarks.md").read_text(encoding="utf-8")
+    paces = FinishedRuns(README.parent / "benchmarks/headline/results/gpu-pace.jsonl", gpu_pace.Pace).all
+
+    def show(recipe: str, system: str, place: str) -> str:
+        runs = gpu_pace.select(paces, recipe, system, place)
+        shown = f"{median(run.milliseconds for run in runs):,.0f}"
+        return f"({shown})" if any(re.search("local|epochs", run.exchange) for run in runs) else shown
+
+    for name, recipe in train_paced.RECIPES.items():
+        pairs = (f"{show(name, JOINED, place)} / {show(name, DDP, place)}" for place in gpu_pace.PLACES)
+        assert f"| {recipe.title} | {show(name, ALONE, gpu_pace.ONE_HOST)} | {' | '.join(pairs)} |" in text
 
 
 def test_the_speedups_follow_from_the_measurements() -> None:
