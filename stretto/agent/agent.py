@@ -849,11 +849,6 @@ class Agent:
             peers.statistics(), waiting=peers.waiting_seconds, seconds=seconds, staleness=self._position.staleness
         )
 
-    def _count_shared_bytes(self) -> int:
-        """Return the payload that :meth:`report` lacks, because it went through shared memory."""
-        peers = self._components.peers
-        return peers.count_shared_bytes() if isinstance(peers, Connected) and peers.is_connected else 0
-
     def leave(self) -> None:
         """Leave the run. The other agents continue without this one.
 

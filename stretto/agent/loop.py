@@ -16,6 +16,7 @@ from torch.optim.swa_utils import AveragedModel
 
 from stretto.agent.components import AgentComponents
 from stretto.agent.logged_values import flatten, is_name, is_number
+from stretto.agent.peers import Connected
 from stretto.checkpoint.state_dict import Stateful
 from stretto.core import Network, Strategy
 from stretto.hooks.shared.manual_edits import ManualEdits
@@ -208,6 +209,11 @@ class Loop:
         """Return what the other agents have passed to :meth:`keep_record`; nothing if they do not answer."""
         assert self._components.communicator is not None
         return self._components.communicator.fetch_setup_record()
+
+    def count_shared_bytes(self) -> int:
+        """Return the payload that ``Agent.report()`` lacks, because it went through shared memory."""
+        peers = self._components.peers
+        return peers.count_shared_bytes() if isinstance(peers, Connected) and peers.is_connected else 0
 
     def peers_for(self, call: str) -> Peers:
         """Return the other agents, for exchanges that all agents make between the same two steps.

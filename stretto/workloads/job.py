@@ -27,7 +27,7 @@ def run(job: Job) -> None:
     torch.set_num_threads(job.threads)
     sys.argv[:] = [job.workload, "--model", job.model, "--seed", str(job.seed)]  # (how pages and trackers name the run)
     with join(link=job.link) as agent, reporting() if agent.label == 0 else nullcontext():
-        run_job(job, agent, job.strategy, agent._count_shared_bytes)  # noqa: SLF001
+        run_job(job, agent, job.strategy, agent.loop.count_shared_bytes)
 
 
 def run_job(job: Job, agent: Agent, strategy: str, shared_bytes: Callable[[], int] = int) -> None:
