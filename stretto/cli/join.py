@@ -30,7 +30,7 @@ from stretto.joined.hosts import alone, invited, on_hosts, unfinished
 from stretto.joined.hosts import invitation as invitations
 from stretto.joined.hosts.home_backup import mention_old_backups, send_backup
 from stretto.joined.hosts.invitation import read_invitation
-from stretto.joined.launch import BACKUP_LIMIT, Launch
+from stretto.joined.launch import BACKUP_LIMIT, KEEP_MACHINES_VARIABLE, Launch
 from stretto.joined.launcher import (
     check_options,
     check_unchanged,
@@ -331,9 +331,11 @@ def _make_launch(command: tuple[str, ...], given: dict[str, Any]) -> Launch:
         raise UsageError(f"--backup-limit {limit:g}: give a number above 0, or use --backup off")
     output = given["output"] or ""
     data = check_choice(given["data"] or "auto")
+    divide = _choose_divide(given, strategy)
     options = Options(
         strategy=strategy,
-        divide=_choose_divide(given, strategy),
+        divide=divide,
+        may_train_alone=divide == "auto" and strategy is None and not os.environ.get(KEEP_MACHINES_VARIABLE),
         data=data,
         trusts_data=given["trust_data"],
         lr_factor=factor,

@@ -30,6 +30,7 @@ class Options(Message):
         divides_schedule: the option ``--divide-schedule``.
         divide: the value of ``--divide``. A run that was saved without it has divided epochs.
         seed: the seed of scripts that set none.
+        may_train_alone: whether one machine takes all the work if that is faster. The default allows it.
     """
 
     strategy: str | None = None
@@ -40,6 +41,7 @@ class Options(Message):
     divides_schedule: bool = False
     divide: str = "epochs"
     seed: int = 0
+    may_train_alone: bool = False
 
     @property
     def gradient_bits(self) -> int | None:

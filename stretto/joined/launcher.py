@@ -120,7 +120,7 @@ def is_same_training(one: Launch, other: Launch) -> bool:
 
 def _find_differences(one: Launch, other: Launch) -> list[str]:
     """Return the options of ``one`` that ``other`` lacks. A run keeps its division, unless ``other`` asks for one."""
-    ignored = ("seed", "divide") if other.options.divide == "auto" else ("seed",)
+    ignored = ("seed", "may_train_alone", *["divide"] * (other.options.divide == "auto"))
     own, given = (dataclasses.asdict(launch.options) | {"output": launch.output} for launch in (one, other))
     found = [_spell(name, value) for name, value in own.items() if name not in ignored and value != given[name]]
     if one.machines != other.machines:

@@ -106,7 +106,7 @@ class _Patches:
 
     def _iterate(self, original: Callable[..., Any], loader: DataLoader[Any]) -> Any:
         seat = self._loaders.seat
-        if seat.controller.training.is_alone:
+        if seat.controller.training.is_undivided:
             seat.streams.before_pass(self._loaders.sources.of(loader).number, seat.controller.counter.global_step)
         if loader not in self._prepared:
             return self._loaders.iterate(loader, partial(original, loader))

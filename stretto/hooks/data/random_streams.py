@@ -140,7 +140,7 @@ class RandomStreams:
     def keeps_all(self) -> bool:
         """Whether all generators stay the script's own, whoever draws from them."""
         training = self._training
-        return training is not None and (training.runs_whole_loop or (training.is_alone and self.may_keep_orders))
+        return training is not None and (training.runs_whole_loop or (training.is_undivided and self.may_keep_orders))
 
     @property
     def may_keep_orders(self) -> bool:
@@ -195,7 +195,7 @@ class RandomStreams:
 
     def before_pass(self, loader: int, step: int) -> None:
         """Let a replay of a run of one machine begin a saved pass as before. Its skipped steps have drawn nothing."""
-        if self._training is None or not (self._training.is_alone and self.keeps_all) or self.common_is_active:
+        if self._training is None or not (self._training.is_undivided and self.keeps_all) or self.common_is_active:
             return
         saved_step, state = self.saved_passes.get(loader, (-1, None))
         if saved_step == step:

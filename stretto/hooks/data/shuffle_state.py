@@ -45,7 +45,7 @@ class ShuffleState:
             state["seed"] = current.order.seed
             if current.order.drawn_from is not None:
                 state["drawn_from"] = _to_text(current.order.drawn_from)
-        if self._training.is_alone:
+        if self._training.is_undivided:
             state["passes"] = [(loader, step, _to_text(x)) for loader, (step, x) in self._streams.passes.items()]
         return json.dumps(state, default=lambda array: array.tolist())
 

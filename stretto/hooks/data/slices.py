@@ -137,12 +137,13 @@ class Slices:
         recipe = self._controller.training.recipe
         may_cut = (recipe.is_known or self.verdict.may_cut) and not self._keeps_next_whole
         self._keeps_next_whole = False
+        step = self._controller.counter.current_step + ahead
+        may_cut &= not self._controller.orders.keeps_whole(step)
         cut = self._controller.division.cut
         if cut is None or not (source.trains and may_cut and self._shortcuts.begin(SLICING)):
             order.slices.append(None)
             order.sizes.append(len(batch))
             return batch
-        step = self._controller.counter.current_step + ahead
         part = self._controller.orders.assignment_for(step, recipe.micro_batches)
         own = cut(part, len(batch), size, number)
         order.wholes[len(order.slices)] = batch

@@ -85,7 +85,7 @@ class LossCheck:
         if recipe.is_known or not recipe.can_slice or self._findings.obstacle or self._thread is None:
             return False
         if self._controller.syncs.has_synced:
-            return self._slices.are_cut
+            return self._slices.are_cut and not training.is_alone
         return training.division.is_in_lockstep and self._may_get_slices
 
     def on_optimizer(self, optimizer: object) -> None:
@@ -110,10 +110,13 @@ class LossCheck:
 
     def paused(self) -> AbstractContextManager[None]:
         """Inside, the script computes nothing. A test that is due goes on afterward."""
+        self._drop_trace()
+        return assigned(self, "_is_paused", True)
+
+    def _drop_trace(self) -> None:
         self._shortcuts.end(LOSS_TEST)
         self._watcher.trace = None
         self._watcher.update()
-        return assigned(self, "_is_paused", True)
 
     def after_fork(self) -> None:
         self._watcher.trace = None
@@ -183,6 +186,11 @@ class LossCheck:
         if self._is_paused:
             return
         self._skips.on_step()
+        if self._controller.training.is_alone and self._controller.syncs.has_synced:
+            self._steps_left = _STEPS  # The test is due when slices begin.
+            if self._watcher.trace is not None:
+                self._drop_trace()
+            return
         if self._batches.thread != self._thread:  # (it reads ahead, so its batches do not tell the turns)
             self._turn = 0
         if self._steps_left and self._batches.thread is not None:

@@ -59,6 +59,7 @@ class Gradients(Message):
         inputs: from a plain loop now and then, a number for each micro-batch, on which all machines must agree.
         seed: what the script has given to ``torch.manual_seed()``.
         is_whole: with slices, whether its batch was not cut, as one that its loader has read ahead.
+        can_go_alone: whether it has computed all of its first step, with the script's own random numbers.
         rates, factors: with slices, its learning rates, and the factors in its loss that do not follow the size of
             the slice. None stands for one that does. The machines must agree on both.
         is_early: whether the last backward pass has only begun. The rank writes each bucket once it is finished, reads
@@ -93,6 +94,7 @@ class Gradients(Message):
     inputs: tuple[float, ...] = ()
     seed: int = 0
     is_whole: bool = False
+    can_go_alone: bool = False
     rates: tuple[float, ...] = ()
     factors: tuple[float | None, ...] = ()
     is_early: bool = False
@@ -130,6 +132,7 @@ class Proceed(Message):
 
     Attributes:
         is_reduced: if false, keep this machine's own gradients, and send none until the next sync point.
+        is_alone: if they are not reduced, compute all of each step until then.
         recompute: first compute these micro-batches too, which are missing or in doubt, and send the gradients again.
         checks: the machines that are in doubt.
         loss: the loss of the whole step.
@@ -141,6 +144,7 @@ class Proceed(Message):
     """
 
     is_reduced: bool = True
+    is_alone: bool = False
     recompute: tuple[int, ...] = ()
     checks: tuple[int, ...] = ()
     loss: float = 0.0

@@ -53,6 +53,7 @@ class Briefing(Message):
         endings: the topics of the trainings that have ended.
         offsets: by topic, those of the later trainings that have begun.
         history_step: in a resume, the step of the saved state, if its history has what a checkpoint lacks.
+        is_alone, is_undivided: see :class:`~stretto.hooks.step.training.ScriptTraining`. They count only at the start.
     """
 
     leads: bool = True
@@ -61,6 +62,8 @@ class Briefing(Message):
     endings: tuple[str, ...] = ()
     offsets: dict[str, int] = field(default_factory=dict)
     history_step: int | None = None
+    is_alone: bool = False
+    is_undivided: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -169,6 +169,7 @@ class Arrival(Message):
         takes_past_after: set once it has caught up in its shard. It then waits for a history of a later step than this.
         is_elastic_restart: whether torchrun has restarted the ranks.
         work, parts: the times of its shared steps, once enough of them are measured.
+        whole_seconds: the time of its latest steps, if it has computed all of them, and they are enough; else 0.
         hides_gradients: whether its optimizers use gradients that the machines cannot all-reduce.
         deviation: why it may not train as it does alone, even with the all-reduce.
         history: from rank 0, while a framework trains.
@@ -209,6 +210,7 @@ class Arrival(Message):
     takes_past_after: int | None = None
     is_elastic_restart: bool = False
     work: Work | None = None
+    whole_seconds: float = 0.0
     parts: StepParts | None = None
     hides_gradients: bool = False
     deviation: Reason | None = None
@@ -315,6 +317,7 @@ class Resume(Message):
         all_reduces: whether each step has an all-reduce.
         record: what the script is to read in the steps or epochs that it repeats.
         has_predecessor: whether another script was training when this one was admitted.
+        is_alone, is_undivided: see :class:`~stretto.hooks.step.training.ScriptTraining`.
     """
 
     steps: int | None
@@ -334,6 +337,8 @@ class Resume(Message):
     has_predecessor: bool = False
     shortening: float = 1.0
     averages_weights: bool = False
+    is_alone: bool = False
+    is_undivided: bool = False
 
 
 @dataclass(frozen=True)

@@ -261,8 +261,8 @@ class LoopPast(Past):
             self._calls.install()
             points.BATCH.set(Feature.REPLAY, self._on_batch)
             points.SAVE.set(Feature.REPLAY, self._saves.save)
-            if self._controller.training.is_alone or self._has_saved_tensors:
-                points.STATE_DICT.set(Feature.REPLAY, self._take_state)
+        if self._controller.training.is_alone or self._has_saved_tensors:
+            points.STATE_DICT.set(Feature.REPLAY, self._take_state)
 
     def _begin_replaying(self) -> bool:
         if not self._replay.begin_interval(self._position):

@@ -397,8 +397,9 @@ class Rank:
     def _tell_observers(self) -> None:
         """Tell all that count or time the steps that one has ended."""
         if self._controller.division.is_in_lockstep:
-            self.clock.end_step(self._controller.work.workload)
-            self.micro_batches.end_step(self._controller.work.workload)
+            work = self._controller.work
+            self.clock.end_step(work.workload, is_whole=work.is_whole and self._controller.syncs.has_synced)
+            self.micro_batches.end_step(work.workload)
         points.STEP_END.fire()
         self.backward.count_step()
         self.losses.end_step(self._controller.work.contributed_micro_batches)
@@ -533,6 +534,7 @@ class Rank:
             waited_seconds=self._interval.waited_seconds,
             spared_seconds=self.clock.spared,
             work=self.clock.describe(),
+            whole_seconds=self.clock.whole_seconds,
             parts=self.micro_batches.describe(),
             deviation=controller.training.deviation,
             hides_gradients=controller.all_reduce.hides_gradients,

@@ -15,6 +15,9 @@ _STEPS: Final = 16
 _LEAST_STEPS: Final = 8
 _OUTLIERS: Final = 3
 """The slowest steps may include an evaluation, a checkpoint or a compilation."""
+# Whole steps are timed after so many, or after fewer that have taken this long.
+_WHOLE_STEPS: Final = 3
+_WHOLE_SECONDS: Final = 5.0
 _FIRST_TIMED: Final = range(2, 8)
 _TIMED_STRIDE: Final = 7
 """Later, the micro-batches of every such step are timed. That waits for the device, which costs a little time."""
@@ -33,6 +36,7 @@ class WorkClock:
         self.waited = self.spared = 0.0
         self._step_begun = self._lap_begun = self.now()
         self._steps = deque[Work](maxlen=_STEPS)
+        self._are_whole = False
 
     def now(self) -> float:
         return time.monotonic() - self.waited
@@ -54,12 +58,21 @@ class WorkClock:
         self._lap_begun = self.now()
         return self._lap_begun - begun
 
-    def end_step(self, fraction: float) -> None:
+    def end_step(self, fraction: float, *, is_whole: bool = False) -> None:
+        if is_whole != self._are_whole:
+            self._are_whole = is_whole
+            self._steps.clear()
         if fraction:
             self._steps.append(Work(fraction, self.now() - self._step_begun))
         else:
             self._steps.clear()
         self._step_begun = self.now()
+
+    @property
+    def whole_seconds(self) -> float:
+        """What a step takes with whole batches; 0 unless enough of the latest ones had those."""
+        seconds = [step.seconds / step.fraction for step in self._steps if self._are_whole]
+        return median_low(seconds) if len(seconds) >= _WHOLE_STEPS or sum(seconds) > _WHOLE_SECONDS else 0.0
 
     def describe(self) -> Work | None:
         if len(self._steps) < _LEAST_STEPS:

@@ -22,10 +22,23 @@ _GOLDEN: Final = Fraction(610, 987)
 
 @dataclass(frozen=True)
 class Assignment(Message):
-    """From step ``start`` on, the machines train these ``fractions`` of each step. The fractions add up to 1."""
+    """From step ``start`` on, the machines train these ``fractions`` of each step. The fractions add up to 1.
+
+    If it ``is_whole``, no batch is sliced. Each machine computes all of it, to time that, and counts with its fraction.
+    """
 
     start: int
     fractions: tuple[float, ...]
+    is_whole: bool = False
+
+    @classmethod
+    def to_one(cls, machine: int, machines: int, start: int = 0) -> Assignment:
+        return cls(start, tuple(float(other == machine) for other in range(max(machines, machine + 1))))
+
+    @property
+    def workers(self) -> frozenset[int]:
+        """The machines that have a fraction."""
+        return frozenset(machine for machine, fraction in enumerate(self.fractions) if fraction)
 
     def fraction_of(self, machine: int) -> float:
         return self.fractions[machine] if machine < len(self.fractions) else 0.0

@@ -18,7 +18,6 @@ class Cause(Message, Enum):
     INSEPARABLE_LOSS = auto()
     OWN_DATA = auto()
     FAILED_SHARING = auto()
-    FASTER_EPOCHS = auto()
     DIVIDED_CHECKPOINT = auto()
     DIVIDED_LAST_RUN = auto()
     UNEQUAL_STEPS = auto()

@@ -62,7 +62,7 @@ class AllReduceSchedule:
         Raises:
             UsageError: the user has asked for the all-reduce, or the run has one machine.
         """
-        if self._training.is_alone:
+        if self._training.is_alone and self._training.machines == 1:
             raise UsageError(
                 f"a run of one machine cannot save the state of {holder}; give stretto join two machines or more, or "
                 "let the script resume its own checkpoints"
@@ -77,7 +77,9 @@ class AllReduceSchedule:
 
     def on_answer(self, offered: Contribution, answer: Proceed) -> None:
         self._last = offered
-        self._is_ordered = answer.is_reduced
+        self._is_ordered = answer.is_reduced or answer.is_alone
+        if answer.is_alone:
+            self._training.set_alone(True, is_undivided=True)
 
     def follow(self, orders: Resume) -> None:
         self._last = None

@@ -22,13 +22,18 @@ class RunOrders:
     def __init__(self, first_fractions: tuple[float, ...], training: ScriptTraining, counter: StepCounter) -> None:
         self._training = training
         self._counter = counter
-        self._assignments: tuple[Assignment, ...] = (Assignment(0, first_fractions),)
+        self._shared: tuple[Assignment, ...] = (Assignment(0, first_fractions),)
+        self._alone = (Assignment.to_one(training.machine, training.machines),)
         self.latest = Resume(steps=1)
+
+    @property
+    def _assignments(self) -> tuple[Assignment, ...]:
+        return self._alone if self._training.is_alone else self._shared
 
     def follow(self, orders: Resume) -> None:
         self.latest = orders
-        self._assignments = orders.assignments or self._assignments
-        self._training.note_workers({m for one in self._assignments for m, part in enumerate(one.fractions) if part})
+        self._shared = orders.assignments or self._shared
+        self._training.set_alone(orders.is_alone, is_undivided=orders.is_undivided)
 
     def use_own_rates(self) -> None:
         """Drop the fixed learning rates of the last round, once the script's scheduler agrees with the others'."""
@@ -42,6 +47,12 @@ class RunOrders:
         assignment = assignment_at(self._assignments, step)
         return training.division.assign(assignment, training.machine, step, count, training.recipe.micro_batches)
 
+    def keeps_whole(self, step: int) -> bool:
+        """Return whether the batches of this step are not to be sliced."""
+        if self.fast_forwards(step):
+            return self._training.is_undivided
+        return self._training.is_alone or assignment_at(self._assignments, step).is_whole
+
     @property
     def usual_fraction(self) -> float:
         """This machine's fraction of the step in progress, before it is rounded to micro-batches and samples."""
@@ -49,9 +60,9 @@ class RunOrders:
         return self._training.division.fraction_of(assignment, self._training.machine)
 
     @property
-    def working_machines(self) -> set[int]:
+    def working_machines(self) -> frozenset[int]:
         """The machines that have a part in the newest assignment."""
-        return {machine for machine, fraction in enumerate(self._assignments[-1].fractions) if fraction}
+        return self._assignments[-1].workers
 
     def fast_forwards(self, step: int) -> bool:
         """Return whether the run has made this step without this script."""

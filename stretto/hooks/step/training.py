@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
 from ..settings import Settings
 from ..shared.features import Feature
 from ..shared.reasons import Cause, Reason
 from ..shared.recipes import Recipe
-from .divisions import FEATURES, RankDivision, begins_alone, choose_division, choose_later_division
+from .divisions import FEATURES, RankDivision, choose_division, choose_later_division
 
 
 class ScriptTraining:
@@ -18,8 +16,8 @@ class ScriptTraining:
         machine, machines: the number of this machine, and how many there were when this script started.
         recipe, division: what is known of the script's steps, and how the machines divide them.
         is_run_by_trainer: whether a framework runs the whole loop.
-        is_alone: whether the run has begun with one machine, and no other one has had any work. The script then
-            computes each step itself, with its own random numbers, and stops only for rounds.
+        is_alone: whether the script computes all of each step itself, and stops only for rounds.
+        is_undivided: whether no step of the run was divided so far. The script then has its own random numbers.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -30,7 +28,8 @@ class ScriptTraining:
         self.division = self.wanted_division
         self._division_of_run: RankDivision | None = None
         self.is_run_by_trainer = False
-        self.is_alone = begins_alone(settings)
+        self.is_alone = settings.briefing.is_alone and settings.all_reduces
+        self.is_undivided = self.is_alone and settings.briefing.is_undivided
         self._deviation: Reason | None = None
         self._lack_of_state: Reason | None = None
 
@@ -42,7 +41,7 @@ class ScriptTraining:
     @property
     def may_lack_micro_batches(self) -> bool:
         """Whether a step may have fewer micro-batches than machines. A dry run also forecasts for larger runs."""
-        return self._settings.is_dry_run or (not self.is_alone and self.recipe.micro_batches < max(2, self.machines))
+        return self._settings.is_dry_run or self.recipe.micro_batches < self.machines
 
     @property
     def wanted_division(self) -> RankDivision:
@@ -91,6 +90,6 @@ class ScriptTraining:
         if reason.cause is Cause.LACKS_STATE:
             self._lack_of_state = self._lack_of_state or reason
 
-    def note_workers(self, machines: Collection[int]) -> None:
-        """Call it with the machines that have a part in any assignment."""
-        self.is_alone &= all(machine == self.machine for machine in machines)
+    def set_alone(self, is_alone: bool, *, is_undivided: bool) -> None:
+        self.is_alone = is_alone
+        self.is_undivided = is_undivided

@@ -110,8 +110,14 @@ class StepWork:
         if self._orders.is_fast_forwarding:
             return 0.0
         if self.plan is None:
-            return self._orders.usual_fraction
-        return len(self.plan.computed) * self.plan.slice_fraction / self._training.recipe.micro_batches
+            return 1.0 if self.is_whole else self._orders.usual_fraction
+        sliced = 1.0 if self.is_whole else self.plan.slice_fraction
+        return len(self.plan.computed) * sliced / self._training.recipe.micro_batches
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether the run has asked for whole batches."""
+        return self._orders.keeps_whole(self._counter.current_step)
 
     def batch_fraction(self, sliced: float | None) -> float:
         """Return how much of a batch counts from this rank. All machines compute the first ones whole."""

@@ -98,7 +98,7 @@ class _Outcome(NamedTuple):
 
 
 def estimate(profile: ScriptProfile, machines: int, link: AssumedLink) -> RunEstimate:
-    run = _choose_run(profile, machines, link)
+    run = _AssumedRun(profile, machines, link)
     division = run.name_division()
     if division == REFUSED or not profile.step_seconds:
         return RunEstimate(network=link.name, machines=machines, division=division)
@@ -116,20 +116,6 @@ def estimate(profile: ScriptProfile, machines: int, link: AssumedLink) -> RunEst
         traffic=round(2 * (machines - 1) * outcome.nbytes),
         memory=_PROCESS_BYTES + count_memory(profile.slots, has_local_steps=outcome.bits is None),
     )
-
-
-def _choose_run(profile: ScriptProfile, machines: int, link: AssumedLink) -> _AssumedRun:
-    """The default begins with shared steps, and starts again with divided epochs if those are much faster."""
-    shared = _AssumedRun(profile, machines, link)
-    is_open = profile.options.divide == "auto" and not (profile.last_step or profile.first.has_loaded_state)
-    if not is_open or shared.division.has_shards or profile.gradients is None or not profile.step_seconds:
-        return shared
-    if not trade_offs.may_divide_epochs(profile.last.data, machines):
-        return shared
-    options = dataclasses.replace(profile.options, divide="epochs")
-    divided = _AssumedRun(dataclasses.replace(profile, options=options), machines, link)
-    seconds = shared.time_rounded_step(profile.gradients), divided.train().seconds / profile.steps
-    return divided if trade_offs.prefers_epochs(*seconds, profile.steps_left or _LONG_TRAINING) else shared
 
 
 def _judge_model(profile: ScriptProfile, division: str, bits: int | None) -> _Model:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 import os
+import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -30,6 +32,7 @@ from stretto.joined.machine.result import MachineResult
 from stretto.joined.machine.saved_transfer import fetch_saved
 from stretto.joined.machine.saving import Saver, pause_after_save
 from stretto.joined.machine.script_state import ScriptState
+from stretto.joined.machine.spare_copies import SpareCopies
 from stretto.joined.protocol.attendance import reach
 from stretto.joined.protocol.disk import Disk, Extras, Saved
 from stretto.joined.protocol.divisions import division_of, sync_mode_of
@@ -85,6 +88,11 @@ class ThisDisk(Disk):
         self._script_of_weights: tuple[Extras, TrainingHistory | None] = Extras({}, {}), None
         self._copy_seconds = deque[float](maxlen=_RECENT_COPIES)
         self._copied_at = time.monotonic()
+        self._changing = threading.RLock()
+        """Held while that copy may change."""
+        self._trainer: int | None = None
+        self._copies: SpareCopies | None = None
+        self._is_finished = False
         self._leads = False
         self._is_training = False
         self._kept = ScriptState(group.label, memory, on_disk)
@@ -107,16 +115,19 @@ class ThisDisk(Disk):
         """Save the run, unless its final weights are saved. Any thread may call it."""
         self._result.close()
         self._kept.close()
+        if self._copies is not None:
+            self._copies.close()
+        saves = not (self._kept_as or self._is_finished)
         if self._saver is not None:
-            self._saver.close(saves=not self._kept_as)
+            self._saver.close(saves=saves)
         if self._backup is not None:
-            self._backup.close(saves=not self._kept_as)
+            self._backup.close(saves=saves)
         self._host.keep_first_start()
 
     def wait_for_copy(self) -> None:
         """Before a stop, let the only script of a run end its step and hand over its state. Another thread calls it."""
         script = self._host.script
-        if script is None or self._saver is None or self._model.config.machines > 1:
+        if script is None or self._saver is None or self._trainer != script.machine:
             return
         begun = time.monotonic()
         script.request_sync()
@@ -144,6 +155,10 @@ class ThisDisk(Disk):
             self._host.script.buffers = extras.buffers
 
     def advance(self, change: Callable[[], RunState]) -> RunState:
+        with self._changing:
+            return self._advance(change)
+
+    def _advance(self, change: Callable[[], RunState]) -> RunState:
         begun = time.monotonic()
         state = change() if self._saver is None else self._saver.advance(change)
         if not self._model.skipped_rounds:
@@ -152,6 +167,11 @@ class ThisDisk(Disk):
                 self._copy_seconds.append(self._copied_at - begun)
             self._state_of_weights = state
             self._script_of_weights = self.extras, self.history
+        elif not state.round:
+            self._state_of_weights = state
+        self._trainer = state.use.trainer
+        if self._trainer is not None and self._copies is None and len(self._group.labels) > 1:
+            self._copies = SpareCopies(self._group.label, self._on_disk, self._freeze, self._on_copy)
         self._is_training = state.round > 0 and not state.of(self._machine).is_behind
         return state
 
@@ -161,7 +181,8 @@ class ThisDisk(Disk):
 
     @property
     def _always_copies(self) -> bool:
-        return self._model.has_local_steps or count_weights(self._model.slots.copy()) <= _FEW_WEIGHTS
+        has_local_steps = self._model.has_local_steps and self._trainer is None
+        return has_local_steps or count_weights(self._model.slots.copy()) <= _FEW_WEIGHTS
 
     @property
     def wants_weights(self) -> bool:
@@ -196,17 +217,27 @@ class ThisDisk(Disk):
         saved = None if self._model.skipped_rounds else self._snapshot(state)
         if saved is None or saved.header.is_complete or is_at_end(state):
             return saved
+        if state.use.trainer not in (None, self._machine):
+            return None
         is_training = self._kept.has_skipped and not state.of(self._machine).is_behind
         is_recent = is_training or time.monotonic() - self._kept_at < _KEEP_SECONDS
         return None if is_recent and self._folder is not None and self._folder.has_saved_state else saved
 
     def on_statuses(self, statuses: Sequence[Status], state: RunState) -> None:
+        self._machine = next(s.machine for s in statuses if s.label == self._group.label)
         self._leads = state.leader in (self._machine, None)
         if self._backup is not None:
             self._backup.follow(state.leader, self._machine)
         others = {s.machine: s.label for s in statuses if s.machine is not None and s.label != self._group.label}
         order = sorted(others, key=lambda machine: seniority(machine, state, self._model.config))
-        if self._host.script is not None:
+        if self._copies is not None:
+            trainer = state.use.trainer
+            self._copies.follow(
+                others.get(trainer) if state.use.has_trained and trainer is not None else None, len(others)
+            )
+        if state.use.is_spare(self._machine):
+            self._result.allow_mirror()
+        elif self._host.script is not None:
             if self._host.script.files is not None:
                 self._host.script.files.prune(state.round)
             self._kept.follow(self._host.script, [others[machine] for machine in order])
@@ -286,12 +317,38 @@ class ThisDisk(Disk):
         return Saved(header.config, header.state, self._machine, header.is_complete, step)
 
     def find_last_copy(self) -> Saved | None:
-        own = self._snapshot(self._state_of_weights) if self._state_of_weights.round else None
-        if own is not None:
-            extras, history = self._script_of_weights
-            own = SavedRun(replace(own.header, buffers=extras.buffers, history=history), own.tensors)
+        own = self._find_own_copy()
+        fetched = None if self._copies is None else self._copies.latest
+        if fetched is not None and (own is None or _is_better(fetched.header, own.header)):
+            own = fetched
         self._found = fetch_saved(self._group, own, self._on_disk)
         return None if self._found is None else self._describe(self._found.header)
+
+    def _find_own_copy(self) -> SavedRun | None:
+        if not self._state_of_weights.round or (own := self._snapshot(self._state_of_weights)) is None:
+            return None
+        extras, history = self._script_of_weights
+        return SavedRun(replace(own.header, buffers=extras.buffers, history=history), own.tensors)
+
+    def _freeze(self, known_step: int) -> SavedRun | None:
+        """Return the last copy for a spare. A later round overwrites the weights, but not the optimizer state."""
+        with self._changing:
+            own = None if self._state_of_weights.global_step == known_step else self._find_own_copy()
+            if own is None or own.header.optimizer is None:
+                return None
+            count = len(own.tensors) - len(own.header.optimizer)
+            copies = self._on_disk.empty_like(own.tensors[:count])
+            for copy, x in zip(copies, own.tensors, strict=False):
+                copy.copy_(x)
+            return SavedRun(own.header, [*copies, *own.tensors[count:]])
+
+    def _on_copy(self, saved: SavedRun, source: int) -> None:
+        if self._saver is not None:
+            history = saved.header.history and dataclasses.replace(saved.header.history, folders=())
+            self._saver.save_copy(
+                SavedRun(replace(saved.header, machine=self._machine, history=history), saved.tensors)
+            )
+        self._result.mirror(self._machine or 0, source)
 
     def _restore_if_better(self, own: SavedRun | None) -> SavedRun | None:
         """If a backup is worth more than all saved states, one machine restores it, and the others forget theirs."""
@@ -337,7 +394,8 @@ class ThisDisk(Disk):
         self._found = None
         if saved is not None and loads:
             if self._model.slots:
-                self._model.forget_skipped_rounds()
+                self.advance(RunState)  # (meanwhile, the weights belong to no state)
+                self._model.go_back(saved)
             else:
                 self._model.load(saved)
             self.adopt(Extras(saved.header.names, saved.header.buffers))
@@ -376,20 +434,32 @@ class ThisDisk(Disk):
         return self._result.is_ready(machine, source, self._model.config)
 
     def deliver(self, holders: Sequence[Status], machine: int | None, state: RunState) -> bool:
+        is_spare = state.use.trainer not in (None, machine)
+        if self._copies is not None:
+            self._copies.close()
         if self._model.skipped_rounds:
             state = self._state_of_weights
-        if self._folder is not None:
+        if is_spare:
+            self._forget_copy()
+        elif self._folder is not None:
             self._keep_final(self._folder, state)
         if self._launch.gpus is not None:
             self._deliver_shared_paths(holders[0])
         weights = count_weights(self._model.slots)
         is_saved = self._result.deliver(holders, machine, weights, lambda: self._offer_final(state))
         are_offered = self._launch.output or (self._kept_as and self._model.skipped_rounds)
-        if are_offered and not is_saved and (last := reach(holders[0], state)) > state.global_step:
-            self._say(f"the final weights are those after step {state.global_step:,} of {last:,}, the last shared ones")
+        if are_offered and not (is_saved or is_spare) and (last := reach(holders[0], state)) > state.global_step:
+            say = self._say if self._trainer is None else report
+            say(f"the final weights are those after step {state.global_step:,} of {last:,}, the last shared ones")
         if self._launch.bucket:
             self._say(Detail(f"any backup of this run stays in {redact(self._launch.bucket)} until you delete it"))
         return is_saved and self._launch.gpus is None and not self._launch.is_invited
+
+    def _forget_copy(self) -> None:
+        """The weights of a spare are old, and must not pass for the final ones."""
+        self._is_finished = True
+        if self._saver is not None:
+            self._saver.remove()
 
     def _deliver_shared_paths(self, final: Status) -> None:
         gather(self._group, 0, int)  # (afterward, no command runs)
@@ -410,9 +480,16 @@ class ThisDisk(Disk):
             logger.warning(f"this machine cannot keep the final weights in {folder.path} ({e.strerror})")
 
     def _offer_final(self, state: RunState) -> str:
-        if self._folder is None and self._group.labels[0] == self._group.label:
+        is_oldest = self._group.labels[0] == self._group.label
+        if self._folder is None and (is_oldest if self._trainer is None else self._trainer == self._machine):
             remove_old_weights()
             self._keep_final(RunFolder(new_name(Job(script="", command=self._launch.command)), None), state)
         if self._folder is not None and not self._kept_as:
             return "To keep the final weights, run stretto weights on another machine"
         return f"To keep the final weights, run: stretto weights FILE {self._kept_as}".rstrip()
+
+
+def _is_better(fetched: Header, own: Header) -> bool:
+    """An earlier copy cannot restore the tensors that the run has begun to train since."""
+    is_whole = fetched.config.stages == own.config.stages or fetched.state.global_step >= own.state.global_step
+    return is_whole and fetched.worth > own.worth

@@ -186,9 +186,18 @@ class Model:
         self.skipped_rounds += 1
         self.drift = 0.0
 
-    def forget_skipped_rounds(self) -> None:
-        """The run goes back to the round of the shared weights."""
+    def keep_written(self) -> None:
+        """Make what this machine's script has written its shared weights. The other machines keep theirs."""
+        self._start_from(self.slots)
         self.skipped_rounds = 0
+
+    def go_back(self, saved: SavedRun) -> None:
+        """Take the weights of an earlier round of this run."""
+        self.unpark()
+        for slot, blocks in saved.blocks().items():
+            torch.cat([x.reshape(-1) for x in blocks], out=self.slots[slot].view(-1))
+        self.keep_written()
+        self.park()
 
     # A machine that joins a run in progress
 
@@ -358,7 +367,7 @@ class Model:
             self._switch(strategy)
 
     def _start_from(self, slots: Container[Slot]) -> None:
-        """Make the values in the memory, which are equal on all machines, the shared weights."""
+        """Make the values in the memory the shared weights."""
         parameters = [p for block, p in self._parameters.items() if block.slot in slots]
         if self._exchange.has_weights:
             self._exchange.start_from(parameters)

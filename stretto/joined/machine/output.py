@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from stretto.core.logging import logger
 from stretto.errors import NetworkError
@@ -26,6 +26,7 @@ from stretto.transport.handshake import ANYONE, TIMEOUT, Claim, Handshake, Purpo
 from stretto.transport.sockets import configure
 from stretto.transport.tls import make_certificate
 
+T = TypeVar("T")
 _ATTEMPTS: Final = 6
 _SILENT_SECONDS: Final = 900.0
 """The sender waits for a step of its script, which may be evaluating."""
@@ -89,13 +90,21 @@ class FileService:
         raise OSError("; ".join(dict.fromkeys(causes)))
 
     def _fetch_once(self, label: int, folder: Path, request: bytes, receive: Callable[..., Copy]) -> Copy:
-        progress = CopyProgress(f"fetching {folder}", logger.info)
-        with self._connect(label) as sock, sock.makefile("rwb") as stream, progress:
+        def talk(stream: Stream) -> Copy:
+            progress = CopyProgress(f"fetching {folder}", logger.info)
+            with progress:
+                stream.write(request)
+                stream.flush()
+                return receive(folder, stream, stream, progress)
+
+        return self.call(label, talk)
+
+    def call(self, label: int, talk: Callable[[Stream], T]) -> T:
+        """Return what ``talk`` makes of a connection to the same service of the machine with this label."""
+        with self._connect(label) as sock, sock.makefile("rwb") as stream:
             configure(sock)
             sock.settimeout(_SILENT_SECONDS)
-            stream.write(request)
-            stream.flush()
-            return receive(folder, stream, stream, progress)
+            return talk(stream)
 
     def _connect(self, label: int) -> socket.socket:
         claim = Claim(Purpose.LINK, 0, self._uid, self._uid_of(label))

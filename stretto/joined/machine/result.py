@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import cycle
 from pathlib import Path
 from typing import Final
@@ -22,6 +23,7 @@ from stretto.core.user_messages import Detail, report
 from stretto.errors import DataError, StrettoError
 from stretto.hooks.files.undo_log import list_open_files
 from stretto.joined.files import output_folder
+from stretto.joined.files.copy_progress import CopyProgress
 from stretto.joined.files.output_files import OWN, Listing, describe_archive, list_files, name_some
 from stretto.joined.files.output_folder import Copy, Stream
 from stretto.joined.launch import Launch
@@ -84,6 +86,9 @@ class MachineResult:
         self._updating: threading.Thread | None = None
         self._updated_at: float | None = None
         self._source = 0
+        self._mirroring = threading.Lock()
+        self._may_mirror = False
+        self._mirrored = frozenset[bytes]()
 
     def close(self) -> None:
         if self._service is not None:
@@ -135,7 +140,8 @@ class MachineResult:
         """Return whether the command for this share may start. It may need the files of the leader first."""
         if leader is not None:
             self._source = leader.label
-        if self._is_updating:
+        self._may_mirror = False
+        if self._is_updating or self._mirroring.locked():
             time.sleep(0.01)
             return False
         if self._fetching is None and leader is not None and self._service is not None:
@@ -217,6 +223,33 @@ class MachineResult:
                 shutil.rmtree(declined, ignore_errors=True)
             script.set_fetching(False)
 
+    # While another machine trains alone
+
+    def allow_mirror(self) -> None:
+        """Call it while this machine runs no command."""
+        self._may_mirror = True
+
+    def mirror(self, machine: int, source: int) -> None:
+        """Fetch the folder of the machine with this label, so that its files outlive it. Another thread calls it."""
+        folder = folder_of(self._launch, machine)
+        is_shared = self._launch.gpus is not None and folder == folder_of(self._launch, machine + 1)
+        with self._mirroring:
+            if self._service is None or not self._may_mirror or is_shared:
+                return
+            progress = CopyProgress(f"fetching {folder}", logger.debug)
+            receive = partial(output_folder.receive, folder, make_room=partial(self.take_back, folder))
+            self._remove_outdated(folder, self._service.call(source, lambda stream: receive(stream, stream, progress)))
+
+    def _remove_outdated(self, folder: Path, copy: Copy) -> None:
+        """Remove what an earlier copy has brought, and the trainer has deleted since, such as old checkpoints."""
+        for name in self._mirrored - copy.names - copy.skipped.keys():
+            path = Path(os.fsdecode(name))
+            with suppress(OSError):
+                (folder / path).unlink()
+                for parent in path.parents[:-1]:
+                    (folder / parent).rmdir()
+        self._mirrored = copy.names
+
     # The end
 
     def deliver(self, holders: Sequence[Status], machine: int | None, weights: int, keep: Callable[[], str]) -> bool:
@@ -227,6 +260,7 @@ class MachineResult:
             weights: the number of trained weights.
             keep: makes sure that the final weights stay, and returns how the user gets them.
         """
+        self._may_mirror = False
         final = holders[0]
         folder = folder_of(self._launch, machine or 0)
         if self._updating is not None and self._host.script is not None:
@@ -322,7 +356,9 @@ class MachineResult:
                 self._fetching.join()
             labels = cycle(source.label for source in sources if source.label != self._group.label)
             try:
-                copy = service.fetch(lambda: next(labels), folder)
+                with self._mirroring:
+                    copy = service.fetch(lambda: next(labels), folder)
+                    self._remove_outdated(folder, copy)
                 logger.info(copy.summary)
             except OSError as e:
                 failure = f"the files of machine {sources[0].name} have not come ({e})"

@@ -121,6 +121,18 @@ class Saver:
         if saves:
             self._save()
 
+    def save_copy(self, saved: SavedRun) -> None:
+        """Write a run that has come from another machine. Any thread may call it."""
+        with self._file:
+            if not self._closed.is_set():
+                self._write(saved, lambda: None)
+
+    def remove(self) -> None:
+        """Delete the file, and write no further one."""
+        self.close(saves=False)
+        with self._file:
+            self._path.unlink(missing_ok=True)
+
     def _save_when_due(self) -> None:
         while not self._closed.wait(_POLL_SECONDS):
             if os.path.exists(self._request):

@@ -334,6 +334,7 @@ class RunningScript:
             is_unannounced=first.is_unannounced,
             takes_past_after=first.takes_past_after,
             work=first.work,
+            whole_seconds=first.whole_seconds,
             parts=first.parts,
             deviation=first.deviation,
             hides_gradients=any(arrival.hides_gradients for arrival in arrivals),
@@ -550,7 +551,7 @@ class RunningScript:
         self.files_of_set_up += of_set_up
         self.files_of_training += of_training
         self.replaced_files |= self.undo_log.list_replaced()
-        is_retry = bool(self.config.disabled_shortcuts) or self.config.machines == 1
+        is_retry = bool(self.config.disabled_shortcuts) or self.briefing.is_alone
         was_in_vain = bool(self.exit_code) and is_retry and 0 < self.global_step <= self._failed_at
         close_undo_log(self.undo_log, had_nothing_to_train=had_nothing_to_train, was_in_vain=was_in_vain)
 

@@ -13,9 +13,11 @@ from msgspec.structs import replace
 from stretto.hooks.messages.data import Probe
 from stretto.hooks.messages.leader import RETRY, STOP, Decision
 from stretto.hooks.messages.rounds import Rates
+from stretto.hooks.shared.assignments import Assignment
 from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.ledger import Ledger
+from stretto.joined.protocol.machine_use import MachineUse
 from stretto.joined.protocol.replicas import ReplicaEvent, ReplicaProgress
 from stretto.joined.protocol.run_state import MIN_INTERVAL, Cadence, RunState
 from stretto.joined.protocol.sharing import AllReduceState, Sharing, Suspicion, Timing, Trial
@@ -67,6 +69,16 @@ class TrialUpdated(NamedTuple):
 
 class TrainingDiscarded(NamedTuple):
     """All commands start again with another division, and nothing of their training counts."""
+
+
+class UseUpdated(NamedTuple):
+    use: MachineUse
+
+
+class TrainerChosen(NamedTuple):
+    """No script runs. That of this machine is going to train alone."""
+
+    machine: int
 
 
 # The rounds
@@ -175,6 +187,10 @@ class DeviationFound(NamedTuple):
     is_grave: bool = False
 
 
+class OptimizersParted(NamedTuple):
+    """Replicas that have trained apart have not come to the same bits."""
+
+
 class OptimizerStateCopied(NamedTuple):
     """The active replicas have the optimizer state of one of them."""
 
@@ -206,6 +222,12 @@ class LocalStepsBegun(NamedTuple):
     """The steps after the present one have no all-reduce."""
 
 
+class LinkProbed(NamedTuple):
+    """While one machine trains, an all-reduce would take these seconds, by bits. The next one chooses its bits anew."""
+
+    seconds: dict[int, float]
+
+
 class ProbePostponed(NamedTuple):
     step: int
 
@@ -228,6 +250,8 @@ _ReplicaChange: TypeAlias = (
     | CommandsRestarted
     | TrialUpdated
     | TrainingDiscarded
+    | UseUpdated
+    | TrainerChosen
 )
 _RoundChange: TypeAlias = (
     DelayMeasured
@@ -241,10 +265,23 @@ _RoundChange: TypeAlias = (
 )
 _DataChange: TypeAlias = LastStepNamed | InputsCompared | DatasetsSeen | LedgerUpdated | SharingUpdated | CountRestarted
 _AllReduceChange: TypeAlias = (
-    StepReduced | GradientsJudged | UnknownLossSliced | DeviationFound | OptimizerStateCopied | AllReducesForgotten
+    StepReduced
+    | GradientsJudged
+    | UnknownLossSliced
+    | DeviationFound
+    | OptimizersParted
+    | OptimizerStateCopied
+    | AllReducesForgotten
 )
 _ModeChange: TypeAlias = (
-    AllReduceTimed | BitsChosen | ObstacleFound | LocalStepsBegun | ProbePostponed | LinkRecovered | LocalStepsEnded
+    AllReduceTimed
+    | BitsChosen
+    | ObstacleFound
+    | LocalStepsBegun
+    | LinkProbed
+    | ProbePostponed
+    | LinkRecovered
+    | LocalStepsEnded
 )
 Event: TypeAlias = _ReplicaChange | _RoundChange | _DataChange | _AllReduceChange | _ModeChange
 
@@ -288,10 +325,28 @@ def _change_replicas(state: RunState, event: _ReplicaChange) -> RunState:
             return RunState(delay=state.delay)
         case OptimizerStateRestored(number):
             return replace(state, restored_round=number)
+        case UseUpdated(use):
+            return replace(state, use=use)
+        case TrainerChosen(machine):
+            return _choose_trainer(state, machine)
+
+
+def _choose_trainer(state: RunState, machine: int) -> RunState:
+    before = state.use
+    use = MachineUse(
+        trainer=machine,
+        is_undivided=before.is_undivided or not state.has_begun,
+        calls=before.calls,
+        failed_at=before.failed_at,
+        comparison=before.comparison,
+    )
+    assignments = (Assignment.to_one(machine, state.sharing.machines),) if state.round else ()
+    return replace(state, use=use, trial=None, sharing=replace(state.sharing, assignments=assignments))
 
 
 def _begin_again(state: RunState) -> RunState:
     fresh = RunState(delay=state.delay, decisions=state.decisions, values=state.values)
+    fresh = replace(fresh, use=state.use if state.use.trainer is not None else MachineUse())
     if not state.has_begun:
         return fresh
     own = state.all_reduce
@@ -360,9 +415,11 @@ def _change_all_reduce(state: RunState, event: _AllReduceChange) -> RunState:
         case GradientsJudged(usual_norm, suspects):
             own = replace(own, usual_norm=usual_norm, suspects=suspects)
         case AllReducesForgotten():
-            own = AllReduceState()
+            return replace(state, all_reduce=AllReduceState(), use=MachineUse())
         case UnknownLossSliced():
             own = replace(own, slices_unknown_loss=True)
+        case OptimizersParted():
+            own = replace(own, optimizers_differ=True)
         case OptimizerStateCopied():
             own = replace(own, optimizers_differ=False)
     return replace(state, all_reduce=own)
@@ -392,6 +449,8 @@ def _change_mode(state: RunState, event: _ModeChange) -> RunState:
             may_recover = own.obstacle is not None and own.obstacle.cause is Cause.SLOW_LINK
             probe_step = state.global_step + MIN_INTERVAL * 4 ** min(own.returns, 4) if may_recover else None
             own = replace(own, until=state.global_step if own.step else 0, probe_step=probe_step, timings=())
+        case LinkProbed(seconds):
+            own = replace(own, bits=0, seconds=seconds, timings=())
         case ProbePostponed(step):
             own = replace(own, probe_step=step)
         case LinkRecovered():

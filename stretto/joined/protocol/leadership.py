@@ -36,12 +36,22 @@ def brief(machine: int, state: RunState, config: RunConfig) -> Briefing:
     """Return what the script of this machine must know."""
     leader = state.leader
     if leader is None and not state.has_begun:
+        leader = state.use.trainer
+    if leader is None and not state.has_begun:
         leader = min(range(config.machines), key=lambda one: seniority(one, state, config))
     pace = state.of(machine).pace
     decisions = tuple(one.at(round(one.global_step * pace)) for one in state.decisions)
     endings = tuple(topic for topic in state.values if topic.startswith(ENDING))
     offsets = {topic: int(value) for topic, value in state.values.items() if topic.startswith(OFFSET)}
-    return Briefing(machine == leader, decisions, has_begun=state.has_begun, endings=endings, offsets=offsets)
+    return Briefing(
+        machine == leader,
+        decisions,
+        has_begun=state.has_begun,
+        endings=endings,
+        offsets=offsets,
+        is_alone=machine == state.use.trainer,
+        is_undivided=state.use.is_undivided,
+    )
 
 
 def find_shown(statuses: Sequence[Status], state: RunState, config: RunConfig) -> Status:
@@ -49,7 +59,12 @@ def find_shown(statuses: Sequence[Status], state: RunState, config: RunConfig) -
 
     def precedence(status: Status) -> tuple[int, ...]:
         is_away = status.state in ("spare", "failed") or (status.state == "starting" and state.round > 0)
-        return is_away, status.machine != state.leader, *seniority(status.machine or 0, state, config)
+        return (
+            status.state == "spare",
+            is_away,
+            status.machine != state.leader,
+            *seniority(status.machine or 0, state, config),
+        )
 
     return min(statuses, key=precedence)
 

@@ -38,10 +38,13 @@ from stretto.joined.protocol.divisions import (
     continue_trial,
     division_of,
     find_reason_for_epochs,
+    needs_probe,
     sync_mode_of,
 )
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.gathering import CutOff, gather
+from stretto.joined.protocol.layout import count_weights
+from stretto.joined.protocol.machine_use import MachineUse
 from stretto.joined.protocol.ports import GradientBuffer, Group, Host, Script, Weights
 from stretto.joined.protocol.reporting.history import History
 from stretto.joined.protocol.reporting.notices import Notices
@@ -53,6 +56,7 @@ from stretto.joined.protocol.rounds import Rounds
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.start import Start, ended_early
 from stretto.joined.protocol.status import RUNNING, Participant, Status, find_participants
+from stretto.joined.protocol.successors import find_successor
 from stretto.joined.protocol.sync.link_monitor import LinkMonitor
 from stretto.joined.protocol.sync.reducer import GradientReducer
 from stretto.joined.protocol.sync_points import SyncPoints
@@ -116,7 +120,7 @@ class Machine:
             if not self._group.is_member:
                 raise CutOff
             if (saved := self._disk.find_saved()) is None:
-                self.state = self._start.agree()
+                self.state = resuming.choose_trainer(self._weights.config, self._start.agree())
             else:
                 self._resume(saved)
         except CutOff:
@@ -132,7 +136,11 @@ class Machine:
         if (saved.machine or 0) >= new.machines:
             self._share = None
         self._weights.publish(replace(saved.config, machines=new.machines, strategy=new.strategy, stages=[]))
-        self.state = resuming.begin_again(saved)
+        self._begin_again(saved, resuming.choose_trainer(self._weights.config, saved.state).use)
+
+    def _begin_again(self, saved: Saved, use: MachineUse) -> None:
+        self._saved = resuming.with_trainer(saved, use)
+        self.state = resuming.begin_again(self._saved)
 
     def _settle_saved(self, *, loads: bool) -> None:
         if (saved := self._saved) is None:
@@ -219,7 +227,7 @@ class Machine:
             self.state = apply(self.state, events.CommandsRestarted())
             return True
         if reason is None:
-            return self._restarts_only_script(statuses)
+            return self._replaces_trainer(statuses)
         self._discard_training()
         assert self.state.trial is not None
         self._start.fall_back(reason, self.state.trial)
@@ -233,25 +241,32 @@ class Machine:
         self._weights.publish(replace(config, disabled_shortcuts=(*config.disabled_shortcuts, *sorted(shortcuts))))
         self._go_back()
 
-    def _restarts_only_script(self, statuses: Sequence[Status]) -> bool:
-        """In a run of one machine, no other script carries on after a failure. Return whether this one starts again."""
-        script = self.script
-        if self._weights.config.machines > 1 or script is None or not script.may_have_successor:
+    def _replaces_trainer(self, statuses: Sequence[Status]) -> bool:
+        """If one machine trains alone, no other script carries on after its failure. Return whether one starts."""
+        if (successor := find_successor(self.state, statuses)) is None:
             return False
-        self._host.warn(retries.describe_restart(statuses[0]))
+        self._say(successor.line)
         self._close_script()
+        failed = events.UseUpdated(replace(self.state.use, failed_at=successor.failed_at))
+        self.state = apply(self.state, failed, events.TrainerChosen(successor.machine))
         self._go_back()
         return True
 
     def _go_back(self) -> None:
         """Let all scripts start again. Between all-reduces only they had the weights, so the run resumes a copy."""
-        config = self._weights.config
-        if not self.state.round:
+        use = self.state.use
+        if self._saved is not None:
+            self._begin_again(self._saved, use)
+        elif not self.state.round:
             self._host.discard_first_start()
             self.state = apply(self.state, events.CommandsRestarted())
-        elif sync_mode_of(config, self.state).is_synchronous and (saved := self._disk.find_last_copy()) is not None:
-            self._saved = saved
-            self.state = resuming.begin_again(saved)
+        elif sync_mode_of(self._weights.config, self.state).is_synchronous:
+            if (saved := self._disk.find_last_copy()) is not None:
+                self._begin_again(saved, use)
+            elif use.trainer is not None:
+                raise NetworkError(
+                    "no machine has a copy of the run yet; start it again, with --resume if it was saved"
+                )
 
     def _discard_training(self) -> None:
         self._close_script()
@@ -361,12 +376,14 @@ class Machine:
             self._weights.publish(config := replace(config, machines=count))
         assigned = shares.assign_machines(statuses, config.machines)
         machine = self._share = assigned.get(self._group.label)
-        statuses = [_with_share(status, assigned.get(status.label)) for status in statuses]
+        statuses = [_with_share(status, assigned.get(status.label), self.state.use) for status in statuses]
         self._host.show_output(leadership.find_shown(statuses, self.state, config).label == self._group.label)
         if script is not None and script.machine != machine:
             self._host.warn(f"another machine has taken the place of machine {script.machine} while it was away")
             self._close_script()
-        if self._sync_points is None and machine is not None and not self.is_stopping:
+        if self.state.use.is_spare(machine):
+            self._close_script()
+        elif self._sync_points is None and machine is not None and not self.is_stopping:
             source = attendance.find_source(machine, statuses, self.state, config)
             if self._disk.has_output(machine, source):
                 briefing = leadership.brief(machine, self.state, config)
@@ -404,7 +421,8 @@ class Machine:
             if (final := self._reducer.sum_early(self.state, statuses, self.script)) is not None:
                 self._train(final)
         elif has_gradients:
-            self.state = self._reducer.run(self.state, statuses, self.script)
+            may_go_apart = self._weights.config.may_train_alone
+            self.state = self._reducer.run(self.state, statuses, self.script, may_go_apart=may_go_apart)
             self._notices.on_state(self.state, self._weights.config)
         elif participants:
             self._has_asked_again = not self._has_asked_again and self._may_have_caught_up(statuses)
@@ -453,7 +471,7 @@ class Machine:
                 self.state = data_checks.remember_datasets(self.state, participants[:1])
             participants = [one for one in participants if self._fits(one)]
             if (trial := self.state.trial) is not None:
-                self.state = apply(self.state, events.TrialUpdated(continue_trial(trial, participants)))
+                self.state = apply(self.state, events.TrialUpdated(continue_trial(trial, self.state, participants)))
         elif self._has_missed_retry or not self._start.check(statuses, participants, self.script):
             # The commands start again, with another division or batch size.
             self._has_missed_retry = False
@@ -466,8 +484,10 @@ class Machine:
         else:
             trial = begin_trial(self._weights.config, self.state, participants)
             self.state = apply(self.state, events.TrialUpdated(trial))
-        if not participants:
-            return
+        if participants:
+            self._run_round(statuses, participants)
+
+    def _run_round(self, statuses: Sequence[Status], participants: Sequence[Participant]) -> None:
         if self.script is not None:
             self.script.restart_if_failed()
             self._restart_if_due(statuses)
@@ -479,7 +499,12 @@ class Machine:
         resuming.share_past(self.state, self._group, self._disk, participants, self.script)
         before = data_checks.remember_datasets(self.state, participants)
         before = self._link.look_for_recovery(before, participants)
+        if needs_probe(self._weights.config, before, statuses):
+            before = self._link.measure(before, count_weights(self._weights.slots))
         self.state = self._disk.advance(lambda: self._rounds.run(before, statuses, participants, self._sync_points))
+        if self.state.use.is_spare(self._share):
+            self._close_script()
+            self._disk.on_statuses(statuses, self.state)
         self._notices.on_state(self.state, self._weights.config)
         self._progress.on_round(statuses, before, self.state, self._weights.config)
 
@@ -525,6 +550,8 @@ class Machine:
             return self._deliver(statuses, own, final)
         if own.state in RUNNING or attendance.has_ended_early(own, self.state):
             return ScriptFailed.exit_code
+        if self.state.use.is_spare(own.machine):
+            return max(status.exit_code for status in statuses) or ScriptFailed.exit_code
         return own.exit_code if own.state == "failed" else 0
 
     def _summarize(self, statuses: Sequence[Status], final: Status | None) -> Sequence[Detail | str]:
@@ -544,7 +571,7 @@ class Machine:
             opening: list[Detail | str] = [Detail(account), f"{first}{speedup}. {summarize_model(state, config)}"]
         else:
             opening = [account, f"{first}{speedup}"]
-        return [*opening, *others, *filter(None, [harm])]
+        return [*opening, *others, *filter(None, [harm or self._progress.advice_for_speed])]
 
     def _deliver(self, statuses: Sequence[Status], own: Status, final: Status) -> int:
         """Return the exit code. A failure of the script counts, unless the final model has all that it had trained."""
@@ -566,8 +593,8 @@ class Machine:
         return 0 if lead > 0 else own.exit_code
 
 
-def _with_share(status: Status, machine: int | None) -> Status:
-    if machine == status.machine:
+def _with_share(status: Status, machine: int | None, use: MachineUse) -> Status:
+    if machine == status.machine and not use.is_spare(machine):
         return status
     status = replace(status, report=None, gradients=None, question=None, norm=None, is_released=False)
-    return replace(status, machine=machine, state="spare" if machine is None else "starting")
+    return replace(status, machine=machine, state="spare" if machine is None or use.is_spare(machine) else "starting")

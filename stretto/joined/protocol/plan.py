@@ -54,6 +54,7 @@ class Plan:
         is_exact: whether the round takes the uncompressed mean of weights that an all-reduce has kept equal.
         has_outer_step: false if a single machine trains whole steps, as it does alone.
         only_compares: whether the round exchanges no updates, and only shows that the scripts train the same model.
+        has_whole_steps: whether each active script has computed all of its steps, without an all-reduce.
     """
 
     participants: Sequence[Participant]
@@ -69,6 +70,7 @@ class Plan:
     is_exact: bool = False
     has_outer_step: bool = True
     only_compares: bool = False
+    has_whole_steps: bool = False
 
     def after(self, *happened: events.Event) -> Plan:
         return replace(self, state=apply(self.state, *happened))

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from stretto.hooks.messages.leader import ENDING, STOP, TrainingHistory, step_of_ending
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined.protocol import checks, events
@@ -15,8 +17,9 @@ from stretto.joined.protocol.disk import Disk, Saved
 from stretto.joined.protocol.divisions import sync_mode_of
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.gathering import gather
+from stretto.joined.protocol.machine_use import MachineUse
 from stretto.joined.protocol.ports import Group, Script
-from stretto.joined.protocol.run_state import RunState
+from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Participant
 
 
@@ -26,6 +29,24 @@ def begin_again(saved: Saved) -> RunState:
     if sync_mode_of(saved.config, saved.state).is_synchronous:
         return state
     return apply(state, events.DeviationFound(because(Cause.EARLIER_LOCAL_STEPS)))
+
+
+def choose_trainer(config: RunConfig, state: RunState) -> RunState:
+    """Return the state with which machines begin or resume. One trains alone if it did before, or is the only one."""
+    if not sync_mode_of(config, state).is_synchronous or (config.machines > 1 and state.use.trainer is None):
+        return state
+    former = state.use.trainer or 0
+    return apply(state, events.TrainerChosen(former if former < config.machines else 0))
+
+
+def with_trainer(saved: Saved, use: MachineUse) -> Saved:
+    """Return the saved run as the present trainer continues it, if there is one."""
+    if not sync_mode_of(saved.config, saved.state).is_synchronous:
+        return saved
+    if use.trainer is None:
+        return saved._replace(state=apply(saved.state, events.UseUpdated(MachineUse(calls=use.calls))))
+    known = events.UseUpdated(replace(use, is_undivided=saved.state.use.is_undivided))
+    return saved._replace(state=apply(saved.state, known, events.TrainerChosen(use.trainer)))
 
 
 def list_ends(state: RunState) -> list[events.Event]:

@@ -2,7 +2,7 @@
 
 A *partial* round exchanges the fragments that are due, while the scripts train on. In a *full* round, all scripts wait.
 A full round is needed before a script evaluates or saves, for new or loaded weights, and to admit a replica.
-Between all-reduces, most rounds only compare checksums.
+Between all-reduces, most rounds only compare checksums. While a machine trains alone, it keeps the weights to itself.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import dataclasses
 from collections import deque
 from collections.abc import Mapping, Sequence
+from itertools import islice
 from statistics import median
 from typing import Final
 
@@ -81,10 +82,12 @@ class Rounds:
             own = None
         if self._mode(state).is_synchronous:
             state = give_up_early(state, participants)
+        use = state.use
         state = self._division.prepare(state, statuses, participants)
         participants = furthest_first(participants, state)
         new = find_new_slots(participants, self._weights.slots if state.round else ())
         plan = self._division.plan(state, statuses, participants, new)
+        plan = dataclasses.replace(plan, has_whole_steps=not use.exchanges)
         plan = self._mode(state).amend(state, plan, statuses, [*self._weights.slots, *new])
         if not self._mode(plan.state).is_synchronous:
             self._weights.begin_local_steps()
@@ -94,11 +97,23 @@ class Rounds:
         if state.cadence.parts > 1 and not must_be_full:
             return self._run_partial(state, plan, statuses, offers, own)
         if calls := self._call_together(state, plan, offers, own):
-            return apply(state, events.FullRoundCalled(calls))
+            return apply(state, events.FullRoundCalled(calls), events.UseUpdated(use))
+        if own is not None and plan.state.use.is_spare(own.script.machine) and not new:
+            own = None  # Its script is about to be stopped.
         is_all_reduced = self._mode(state).is_synchronous and self._mode(plan.state).is_synchronous
-        if is_all_reduced and may_only_compare(plan, statuses) and self._are_weights_equal(own):
+        may_skip = is_all_reduced and use.trainer == plan.state.use.trainer and may_only_compare(plan, statuses)
+        if may_skip and self._are_weights_equal(plan, statuses, own):
             return self._run_without_weights(state, plan, statuses, own)
-        return self._run_full(state, plan, statuses, new, own)
+        if use.is_apart and plan.is_exact and _sends_weights(plan, statuses):
+            plan = self._follow_first_script(plan, statuses, own)
+        after = self._run_full(state, plan, statuses, new, own)
+        return apply(state, events.UseUpdated(use)) if after is None else after
+
+    def _follow_first_script(self, plan: Plan, statuses: Sequence[Status], own: SyncPoints | None) -> Plan:
+        """Scripts that have trained apart may differ, as by a GPU's order of sums. All get the state of one."""
+        if not self._are_weights_equal(plan, statuses, own):
+            plan = plan.after(events.OptimizersParted())
+        return dataclasses.replace(plan, written=dict(islice(plan.written.items(), 1)))
 
     def _call_together(self, state: RunState, plan: Plan, offers: Sequence[Status], own: SyncPoints | None) -> int:
         """Bring the scripts to the same place. Return the new ``RunState.calls``, or 0 if they are all there."""
@@ -131,19 +146,18 @@ class Rounds:
             own.end_round(after, state.cadence.stride, has_shared_weights=False)
         return after
 
-    def _are_weights_equal(self, own: SyncPoints | None) -> bool:
-        """Return whether all scripts have the same finite weights. Only a checksum leaves their devices."""
-        digest = None if own is None else own.script.digest_weights()
+    def _are_weights_equal(self, plan: Plan, statuses: Sequence[Status], own: SyncPoints | None) -> bool:
+        """Return whether all scripts have finite weights, and the same if they must. Only a checksum travels."""
+        digest = own.script.digest_weights() if own is not None and own.script.machine in plan.weights else None
         found = gather(self._group, () if digest is None else (digest,), tuple[int, ...])
-        return set(found.values()) == {(digest,)}
+        digests = {found[s.label] for s in statuses if s.machine in plan.weights and s.label in found}
+        return bool(digests) and all(digests) and (len(digests) == 1 or not _sends_weights(plan, statuses))
 
     def _run_without_weights(
         self, state: RunState, plan: Plan, statuses: Sequence[Status], own: SyncPoints | None
     ) -> RunState:
         self._weights.skip_round()
-        fragments = range(self._weights.fragments)
-        survivors = {status.machine for status in statuses if status.label in self._group.labels}
-        after = self._division.commit(plan, fragments, len(fragments), survivors)
+        after = self._commit_whole(plan, statuses)
         after = self._adapt(state, after, plan, statuses)
         if own is not None:
             own.give([], after)
@@ -153,8 +167,11 @@ class Rounds:
 
     def _run_full(
         self, state: RunState, plan: Plan, statuses: Sequence[Status], new: NewSlots, own: SyncPoints | None
-    ) -> RunState:
+    ) -> RunState | None:
+        """Return None if the only script that trains is lost meanwhile. The run then goes back to its last copy."""
         mode = self._mode(state)
+        has_trainer = state.use.trainer is not None or plan.state.use.trainer is not None
+        has_updates = bool(plan.weights)
         if own is not None:
             own.discard()
         self._weights.unpark()
@@ -163,22 +180,26 @@ class Rounds:
         scope = mode.find_scope(state, plan, self._weights)
         plan = dataclasses.replace(plan, steps=scope.steps)
         if scope.needed:
-            norms = self._take_updates(plan, scope.needed, new, own)
-            has_one_script = self._weights.config.machines == 1 and mode.is_synchronous and bool(plan.weights)
-            if has_one_script and own is not None and not (new or own.take_optimizer_state()):
-                own.withdraw()  # The only script has failed, so the run goes back to its last copy.
-                self._weights.park()
-                return state
+            norms = self._take_updates(plan, scope.needed, new, own, is_alone=has_trainer)
+            if has_trainer and has_updates and not norms:
+                return self._abandon(own)
             plan = judge_updates(mode.check_updates(plan, norms), norms)
 
-        after, is_together = self._exchange(state, plan, statuses, scope.fragments, own)
-        if self._weights.skipped_rounds and not plan.has_diverged:
-            raise NetworkError(_WEIGHTS_LOST)
+        if has_updates and (plan.has_whole_steps or has_trainer) and plan.is_exact:
+            self._weights.skip_round()  # (until the weights of this round have come)
+        if _sends_weights(plan, statuses):
+            after, is_together = self._exchange(state, plan, statuses, scope.fragments, own)
+            if self._weights.skipped_rounds and not plan.has_diverged:
+                if state.use.trainer is None:
+                    raise NetworkError(_WEIGHTS_LOST)
+                return self._abandon(own)
+        else:
+            after, is_together = self._keep_own_weights(plan, statuses, own), True
         has_read_all = own is not None and self._give_weights(state, after, plan, scope.changed, own)
         self._weights.park()
         if is_together:
             transfer = StateTransfer(self._group, self._weights, plan, statuses, None if own is None else own.script)
-            if plan.needs_full_sync:
+            if plan.needs_full_sync and after.use.exchanges:
                 transfer.sync_buffers()
             transfer.copy_history()
             receivers = mode.find_receivers(after, plan, statuses)
@@ -191,14 +212,33 @@ class Rounds:
             own.end_round(after, steps, has_shared_weights=has_read_all and not self._weights.differ)
         return after
 
+    def _keep_own_weights(self, plan: Plan, statuses: Sequence[Status], own: SyncPoints | None) -> RunState:
+        if own is not None and own.script.machine in plan.weights:
+            self._weights.keep_written()
+        elif own is not None:
+            own.discard()
+        return self._commit_whole(plan, statuses)
+
+    def _commit_whole(self, plan: Plan, statuses: Sequence[Status]) -> RunState:
+        fragments = range(self._weights.fragments)
+        survivors = {status.machine for status in statuses if status.label in self._group.labels}
+        return self._division.commit(plan, fragments, len(fragments), survivors)
+
+    def _abandon(self, own: SyncPoints | None) -> RunState | None:
+        if own is not None:
+            own.withdraw()
+        self._weights.park()
+        return None
+
     def _take_updates(
-        self, plan: Plan, blocks: Sequence[Block], new: NewSlots, own: SyncPoints | None
+        self, plan: Plan, blocks: Sequence[Block], new: NewSlots, own: SyncPoints | None, *, is_alone: bool
     ) -> dict[int, float]:
         """Return the norms of all updates. A script has none for slots that it began from other values than the run."""
         norms = {}
         if own is not None and own.report is not None and own.script.machine in plan.weights:
             left_out = {slot for slot, _ in own.report.new} - matching_slots(own.report, new)
-            if (norm := own.take(blocks, left_out | own.find_idle(plan.state))) is not None:
+            norm = own.take(blocks, left_out | own.find_idle(plan.state))
+            if norm is not None and (not is_alone or own.take_optimizer_state()):
                 norms[own.script.machine] = norm
         return {m: norm for found in gather(self._group, norms, dict[int, float]).values() for m, norm in found.items()}
 
@@ -312,3 +352,8 @@ class Rounds:
                 by_holders.setdefault(holders, []).append(slot)
         for holders, missing in by_holders.items():
             self._weights.spread(missing, holders)
+
+
+def _sends_weights(plan: Plan, statuses: Sequence[Status]) -> bool:
+    """A new machine process enters the group only by an exchange."""
+    return plan.state.use.exchanges or has_newcomer(statuses)

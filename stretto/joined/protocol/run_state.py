@@ -13,6 +13,7 @@ from stretto.hooks.settings import Options
 from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.ledger import Ledger
+from stretto.joined.protocol.machine_use import MachineUse
 from stretto.joined.protocol.replicas import ReplicaProgress
 from stretto.joined.protocol.sharing import AllReduceState, Sharing, Trial
 
@@ -56,6 +57,11 @@ class RunConfig(Struct, kw_only=True):
     def is_default(self) -> bool:
         """Whether the user has named no strategy for the weights."""
         return self.options.strategy is None or self.options.gradient_bits is not None
+
+    @property
+    def may_train_alone(self) -> bool:
+        """Whether the run leaves machines out to be faster."""
+        return self.options.may_train_alone and not self.has_given_shares
 
     @property
     def first_fractions(self) -> tuple[float, ...]:
@@ -119,6 +125,7 @@ class RunState(Struct, frozen=True, kw_only=True):
         has_several_datasets: whether a script has trained on more than one. Then some may lack their samples.
         last_step: the last step of the training, if the leader's framework has named it.
         sharing: the progress in shared steps.
+        use: whether one machine trains alone.
         trial: None if the division is final. It is not saved, so a saved run keeps its division.
         restored_round: the round before which all waiting scripts have got the saved optimizer state.
         decisions: those of the leader that lie ahead, and all stops and retries.
@@ -152,6 +159,7 @@ class RunState(Struct, frozen=True, kw_only=True):
     values: dict[str, str] = {}
     trial: Trial | None = None
     sharing: Sharing = Sharing()
+    use: MachineUse = MachineUse()
     all_reduce: AllReduceState = AllReduceState()
 
     @property

@@ -61,14 +61,10 @@ class Trial(Struct, frozen=True, kw_only=True):
 
     Attributes:
         machines: how many the run had then. Added ones would get no shard.
-        whole_seconds: the time of a step whose batches were whole; 0 if it is not known.
-        quickest_seconds: the least time that shared steps have usually computed; 0 until that is measured.
         last_doubtful_step: up to this one, a failure of all scripts is blamed on the sharing.
     """
 
     machines: int
-    whole_seconds: float
-    quickest_seconds: float = 0.0
     last_doubtful_step: int
 
 

@@ -17,7 +17,7 @@ from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunState
 
 State: TypeAlias = Literal["spare", "starting", "stepping", "waiting", "ending", "finished", "failed"]
-"""``spare``: the run has no place for it; ``starting``: the script has yet to make its first steps; ``waiting``: it
+"""``spare``: it runs no script; ``starting``: the script has yet to make its first steps; ``waiting``: it
 has made its steps for the next round; ``ending``: its ranks have ended, but not its command.
 """
 RUNNING: tuple[State, ...] = ("starting", "stepping", "waiting", "ending")
@@ -84,6 +84,7 @@ class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
     takes_past_after: int | None = None
     former_machines: int = 0
     work: Work | None = None
+    whole_seconds: float = 0.0
     parts: StepParts | None = None
     hides_gradients: bool = False
     deviation: Reason | None = None
@@ -99,7 +100,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         label: its number as an agent.
         host: its host name; empty if it is imitated.
-        machine: its number in the run; None for a spare.
+        machine: its number in the run; None if the run has no place for it.
         global_step: the steps of its script.
         quiet_seconds: for how long its script has made no step, or has been ended.
         report: what its script has said, if that is at a sync point.
@@ -115,6 +116,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
         has_shared_weights: whether its script has ended with weights that all machines had.
         has_false_past: whether its script has fast-forwarded, and has not got all that it knew before.
         suspects: if its script has failed, the shortcuts that it had come to.
+        may_restart: whether its script has failed in a way that need not repeat.
         record_end: how far it has the record of the script's reads; None once that is full.
         checksum: that of the model with which its script has ended; 0 if that is not known.
         folder: in which its script has run, if that has finished.
@@ -147,6 +149,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
     has_shared_weights: bool = False
     has_false_past: bool = False
     suspects: frozenset[str] = frozenset()
+    may_restart: bool = False
     record_end: int | None = -1
     checksum: int = 0
     folder: str = ""

@@ -105,7 +105,7 @@ class SyncPoints:
             return replace(status, state="waiting", global_step=self._global_step)
         status = replace(status, gradients=script.gradients, question=script.question)
         if script.state == "failed":
-            status = replace(status, suspects=script.suspects)
+            status = replace(status, suspects=script.suspects, may_restart=script.may_have_successor)
         if script.state == "finished":
             is_shared = self._has_shared_weights and not script.has_stepped
             status = replace(status, state_of_script=self._state_of_script, has_shared_weights=is_shared)

@@ -1,4 +1,4 @@
-"""When the default gives up the model that the script trains alone, to save time. The forecast has the same rules."""
+"""When the default gives up machines, or the script's own model, to save time. The forecast has the same rules."""
 
 from __future__ import annotations
 
@@ -9,28 +9,41 @@ from stretto.hooks.shared.recipes import Recipe
 
 _LEAST_SAVED_SECONDS: Final = 60.0
 _LEAST_STEPS_LEFT: Final = 100
-_LEAST_GAIN_OF_EPOCHS: Final = 1.5
+_FEW_SECONDS: Final = 5.0
+_LEAST_GAIN: Final = 1.03
+"""A tie goes to one machine, which sends nothing and has the script's own batches."""
+_CLEAR_GAIN: Final = 1.2
+_RESTART_SECONDS: Final = 20.0
 _SHORT_TRAINING: Final = 2000
 """Fewer steps than these cannot be divided without much harm."""
 _ENDLESS_EPOCH: Final = 1_000_000
 """A loop whose epoch has this many steps ends by its own count."""
 
 
-def expect_steps_left(steps_made: int, last_step: int | None) -> int:
+def expect_steps_left(
+    steps_made: int, last_step: int | None, epoch_end: int = 0, *, least: int = _LEAST_STEPS_LEFT
+) -> int:
     """Return how long a training goes on. One of unknown length is taken to last as long again as it has so far.
 
-    So it has lost at most about a minute when the default gives up its model.
+    So it has lost at most about a minute when the default gives up its model. It also finishes its present epoch.
 
     >>> expect_steps_left(2, 40), expect_steps_left(2, None), expect_steps_left(5000, None)
     (38, 100, 5000)
     """
     if last_step and last_step >= steps_made:
         return last_step - steps_made
-    return max(_LEAST_STEPS_LEFT, steps_made)
+    return max(least, steps_made, epoch_end - steps_made)
+
+
+def count_steps_in_epoch(data: DataState) -> int:
+    """Return the steps that are left of a script's epoch; 0 if that is not known."""
+    if data.reading is None or not data.reading.size or data.steps_per_epoch >= _ENDLESS_EPOCH:
+        return 0
+    return round(data.steps_per_epoch * (1 - data.reading.position / data.reading.size))
 
 
 def is_worth_another_model(saved_per_step: float, steps_left: float) -> bool:
-    """Return whether saving these seconds in each step justifies rounding, local steps or divided epochs."""
+    """Return whether saving these seconds in each step justifies rounding or local steps."""
     return saved_per_step * steps_left >= _LEAST_SAVED_SECONDS
 
 
@@ -40,20 +53,29 @@ def needs_its_steps(recipe: Recipe) -> bool:
 
 
 def may_divide_epochs(data: DataState, machines: int) -> bool:
-    """Return whether the default considers divided epochs for a training whose steps can be shared."""
+    """Return whether divided epochs are good advice for a training whose shared steps are too slow."""
     has_epochs = data.is_divided and data.steps_per_epoch < _ENDLESS_EPOCH
     return has_epochs and not needs_its_steps(data.recipe) and data.recipe.micro_batches < machines
 
 
-def prefers_epochs(shared: float, divided: float, steps_left: float, steps_made: int = 0) -> bool:
-    """Return whether divided epochs are enough faster. Both times are for the samples of one step of the script.
+def prefers_one_machine(alone: float, shared: float, steps_left: float) -> bool:
+    """Return whether one machine should train alone, given the seconds of a step.
 
-    The ``steps_made`` so far must be repeated.
-
-    >>> prefers_epochs(0.3, 0.1, 400), prefers_epochs(0.3, 0.1, 400, steps_made=400)
-    (True, False)
-    >>> prefers_epochs(0.3, 0.1, 1000), prefers_epochs(0.3, 0.1, 100), prefers_epochs(0.3, 0.25, 100_000)
+    >>> prefers_one_machine(0.1, 0.12, 1000), prefers_one_machine(0.1, 0.12, 100), prefers_one_machine(0.1, 0.09, 1e6)
     (True, False, False)
     """
-    saved = (shared - divided) * steps_left - divided * steps_made
-    return shared >= _LEAST_GAIN_OF_EPOCHS * divided and saved >= _LEAST_SAVED_SECONDS
+    return (shared - alone / _LEAST_GAIN) * steps_left >= _FEW_SECONDS
+
+
+def is_worth_timing(shared: float, steps_left: float) -> bool:
+    """Return whether any time of a whole step could make one machine the better choice."""
+    return prefers_one_machine(0.0, shared, steps_left)
+
+
+def is_clear_gain(alone: float, shared: float) -> bool:
+    return alone >= _CLEAR_GAIN * shared
+
+
+def is_worth_calling_spares(alone: float, shared: float, steps_left: float, copy_seconds: float) -> bool:
+    """Their scripts must start, and the trainer waits ``copy_seconds`` while they get its state."""
+    return is_clear_gain(alone, shared) and (alone - shared) * steps_left >= _RESTART_SECONDS + copy_seconds

@@ -178,6 +178,11 @@ class SavedCadence(Struct, frozen=True):
     parts: int = 1
 
 
+class SavedMachineUse(Struct, frozen=True):
+    trainer: int | None = None
+    is_undivided: bool = False
+
+
 class SavedState(Struct):
     round: int = 0
     global_step: int = field(default=0, name="position")
@@ -203,6 +208,7 @@ class SavedState(Struct):
     values: dict[str, str] = {}
     sharing: SavedSharing = SavedSharing()
     all_reduce: SavedAllReduce = field(default=SavedAllReduce(), name="sums")
+    use: SavedMachineUse = SavedMachineUse()
 
 
 class SavedStateTensor(Struct):

@@ -20,6 +20,7 @@ from stretto.joined.protocol.divisions import division_of, sync_mode_of
 from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.ledger import Ledger, Mark, Reader, Shard
+from stretto.joined.protocol.machine_use import MachineUse
 from stretto.joined.protocol.replicas import ReplicaProgress, state_after_resume
 from stretto.joined.protocol.reporting.reasons import explain
 from stretto.joined.protocol.run_state import Cadence, RunConfig, RunState
@@ -100,6 +101,7 @@ _SAVED_TYPES: Final[dict[type, type]] = {
     Sharing: saved.SavedSharing,
     Assignment: saved.SavedAssignment,
     AllReduceState: saved.SavedAllReduce,
+    MachineUse: saved.SavedMachineUse,
     Timing: saved.SavedTiming,
 }
 _PROTOCOL_TYPES: Final = {in_file: kind for kind, in_file in _SAVED_TYPES.items()}
@@ -138,6 +140,8 @@ def _to_saved(value: Any) -> Any:
 
 def _from_saved(value: Any) -> Any:
     given: dict[str, Any] = {}
+    if isinstance(value, saved.SavedMachineUse):  # A resumed run measures its steps anew.
+        return MachineUse(trainer=value.trainer, is_undivided=value.is_undivided)
     if isinstance(value, saved.SavedAllReduce):
         given["obstacle"] = because(Cause.SAVED, value.obstacle) if value.obstacle else None
         given["deviation"] = because(Cause.SAVED, value.deviation) if value.deviation else None
@@ -160,6 +164,8 @@ def _from_saved(value: Any) -> Any:
         given |= {"has_own_loop": False, "calls_before_admission": 0}
     elif isinstance(value, saved.SavedStateTensor):
         given |= {"checksum": 0, "is_averaged": False}
+    elif isinstance(value, saved.SavedAssignment):
+        given["is_whole"] = False
     elif isinstance(value, saved.SavedHistory):
         given["first_log"] = 0
     elif isinstance(value, saved.SavedReplica):

@@ -231,6 +231,7 @@ class GradientExchange:
                 loss=loss * contribution.weight if contribution.weight else 0.0,
                 deviation=self._controller.training.deviation,
                 inputs=inputs,
+                can_go_alone=self._controller.training.runs_whole_loop and not self._controller.syncs.has_synced,
                 seed=self._data.streams.seed_of_script,
                 **self._describe_slice(),
                 seconds=self._end_lap(),

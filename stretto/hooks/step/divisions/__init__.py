@@ -12,16 +12,11 @@ from .interface import RankDivision
 from .micro_batches import MicroBatchDivision
 from .slices import SliceDivision
 
-__all__ = ["DIVISIONS", "FEATURES", "RankDivision", "begins_alone", "choose_division", "choose_later_division"]
+__all__ = ["DIVISIONS", "FEATURES", "RankDivision", "choose_division", "choose_later_division"]
 
 _ALL: Final[tuple[RankDivision, ...]] = (EpochDivision(), MicroBatchDivision(), SliceDivision())
 DIVISIONS: Final = {division.name: division for division in _ALL}
 FEATURES: Final = frozenset(feature for division in _ALL for feature in division.features)
-
-
-def begins_alone(settings: Settings) -> bool:
-    """Return whether the run has one machine, and continues none that has sliced its batches or divided its epochs."""
-    return settings.machines == 1 and settings.all_reduces and settings.division in ("", BATCHES)
 
 
 def choose_division(settings: Settings, recipe: Recipe, *, is_complete: bool) -> RankDivision:

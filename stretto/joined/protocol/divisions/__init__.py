@@ -13,6 +13,7 @@ from stretto.joined.protocol.divisions.fallback import continue_trial as continu
 from stretto.joined.protocol.divisions.fallback import find_reason_for_epochs as find_reason_for_epochs
 from stretto.joined.protocol.divisions.fallback import with_divided_epochs as with_divided_epochs
 from stretto.joined.protocol.divisions.interface import Division as Division
+from stretto.joined.protocol.divisions.machine_count import needs_probe as needs_probe
 from stretto.joined.protocol.divisions.shared_steps import SharedSteps
 from stretto.joined.protocol.divisions.step_tally import StepTally as StepTally
 from stretto.joined.protocol.divisions.tally import EpochTally as EpochTally

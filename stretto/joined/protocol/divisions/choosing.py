@@ -42,7 +42,7 @@ def settle_division(config: RunConfig, participants: Sequence[Participant]) -> C
         return Choice(choice.division)
     if wanted == "auto" and (cause := _find_obstacle(participants, config.machines)):
         return Choice(EPOCHS, because(cause))
-    if recipe.micro_batches * recipe.slices < 2:
+    if recipe.micro_batches * recipe.slices < 2 and not config.division:
         raise UsageError(
             "the machines cannot share the steps of this script. That needs a loop that accumulates gradients, or "
             "a DataLoader that draws several samples by index for each batch. Use --divide epochs, with local steps"

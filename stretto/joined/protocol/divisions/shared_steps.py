@@ -26,9 +26,11 @@ from stretto.joined.protocol.attendance import can_catch_up, find_done, find_fin
 from stretto.joined.protocol.divisions import descriptions, step_tally
 from stretto.joined.protocol.divisions.balancing import Balancer, find_workloads, update_speeds
 from stretto.joined.protocol.divisions.interface import Extent, Pace, Workload
+from stretto.joined.protocol.divisions.machine_count import MachineCount
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.leadership import seniority
 from stretto.joined.protocol.ledger import origin_of
+from stretto.joined.protocol.machine_use import MachineUse
 from stretto.joined.protocol.plan import NewSlots, Plan, commit, plan_round
 from stretto.joined.protocol.replicas import FIRST_STEPS, ReplicaEvent, ReplicaProgress
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig, RunState
@@ -123,13 +125,17 @@ class SharedSteps:
         recipe = first.report.data.recipe
         sharing = replace(sharing, has_own_loop=not recipe.counts_steps)
         last_step = recipe.last_step or recipe.steps or None
-        return apply(state, events.SharingUpdated(sharing), events.LastStepNamed(last_step))
+        state = apply(state, events.SharingUpdated(sharing), events.LastStepNamed(last_step))
+        return MachineCount(self._config, statuses, active).review(state) if active else state
 
     def _count_from(self, state: RunState, first: Participant) -> RunState:
         """Begin the count of the steps with this script's."""
         begun = first.global_step - first.report.steps if first.report.has_loaded_state else 0
+        assignment = Assignment(0, self._config.first_fractions)
+        if state.use.trainer is not None:
+            assignment = Assignment.to_one(state.use.trainer, self._config.machines)
         sharing = Sharing(
-            assignments=(Assignment(0, self._config.first_fractions),),
+            assignments=(assignment,),
             first=begun - (state.global_step - state.sharing.first),
             settled=dict.fromkeys(range(self._config.machines), begun),
             missed=state.sharing.missed,
@@ -165,6 +171,7 @@ class SharedSteps:
             events.ReplicasChanged(transitions),
             events.LeaderChanged(_choose_leader(state, self._config, active, assigned, done)),
             events.SharingUpdated(sharing),
+            events.UseUpdated(self._update_use(state, sharing, ready, assigned, has_admitted=bool(admitted))),
         )
         weights = self._weigh(state, plan, sorted(active & plan.weights.keys()))
         return dataclasses.replace(
@@ -175,6 +182,20 @@ class SharedSteps:
             admitted=admitted,
             has_outer_step=len(weights) > 1,
         )
+
+    def _update_use(
+        self, state: RunState, sharing: Sharing, ready: Sequence[Participant], assigned: set[int], *, has_admitted: bool
+    ) -> MachineUse:
+        """Return the phase that follows from the new assignment."""
+        use = state.use
+        newest = sharing.assignments[-1]
+        is_undivided = use.is_undivided and (newest.is_whole or len(newest.workers) == 1)
+        use = replace(use, is_undivided=is_undivided, is_apart=use.is_apart and not has_admitted)
+        if assigned == {use.chosen} and self.sync_mode(state).is_synchronous:
+            return replace(use, trainer=use.chosen, has_trained=True, chosen=None)
+        if assigned == {use.trainer}:  # A spare that has caught up and gets no work is stopped again.
+            return replace(use, has_trained=True, calls_spares=use.calls_spares and len(ready) == 1)
+        return replace(use, trainer=None, has_trained=False, calls_spares=False) if assigned else use
 
     def _weigh(self, state: RunState, plan: Plan, machines: Sequence[int]) -> dict[int, float]:
         """Return how much work each update has. After all-reduces, each has all of it."""
@@ -201,17 +222,21 @@ class SharedSteps:
             is_synchronous=self.sync_mode(state).is_synchronous,
             kept=_find_needed_leader(state, ready),
         )
-        if config.has_given_shares:
+        if (chosen := state.use.chosen) is not None and any(one.machine == chosen for one in ready):
+            fractions = Assignment.to_one(chosen, config.machines).fractions
+        elif config.has_given_shares:
             fractions = balancer.by_shares({one.machine: config.share_of(one.machine) for one in ready})
         else:
             measured = {machine: speed for machine, (speed, _) in speeds.items()}
             fractions = balancer.by_speeds([one.machine for one in ready], measured, sharing.assignments[-1].fractions)
-        if fractions == sharing.assignments[-1].fractions:
+        is_whole = state.use.needs_timing
+        if (fractions, is_whole) == (sharing.assignments[-1].fractions, sharing.assignments[-1].is_whole):
             return replace(sharing, speeds=speeds)
-        start = global_step + 1 + delay + max(_count_lead(one.report) for one in ready)
+        stays_whole = state.use.is_undivided and (is_whole or chosen is not None)
+        start = global_step + 1 + delay + (0 if stays_whole else max(_count_lead(one.report) for one in ready))
         assignments = (
             *(assignment for assignment in sharing.assignments if assignment.start < start),
-            Assignment(start, fractions),
+            Assignment(start, fractions, is_whole),
         )
         return replace(sharing, speeds=speeds, assignments=assignments)
 
@@ -242,12 +267,19 @@ class SharedSteps:
         """Tell a script what to train next, or how far to fast-forward."""
         sharing = state.sharing
         lag = max(0, state.global_step - order.global_step)
+        use = state.use
         if state.of(machine).is_behind:
             # It stops at the run's step, so that it never ends before the run.
             steps = max(1, lag)
             until = order.global_step + steps
             return Resume(
-                steps, order.global_step, assignments=sharing.assignments, fast_forward_until=until, is_active=False
+                steps,
+                order.global_step,
+                assignments=sharing.assignments,
+                fast_forward_until=until,
+                is_active=False,
+                is_alone=machine == use.trainer,
+                is_undivided=use.is_undivided,
             )
         # A replica that was just admitted has the weights of a step that its script has yet to reach.
         settled = sharing.settled.get(machine, 0)
@@ -261,6 +293,8 @@ class SharedSteps:
             last_full_sync=sharing.last_full_sync,
             has_predecessor=state.of(state.leader).admitted_at < state.of(machine).admitted_at,
             all_reduces=self.sync_mode(state).is_synchronous,
+            is_alone=not use.exchanges,
+            is_undivided=use.is_undivided,
             data=None if seed is None else DataOrder(epoch=epoch, seed=seed),
         )
 
@@ -285,13 +319,14 @@ class SharedSteps:
         return Extent("samples" if sharing.samples else "steps", max(0, trained), sharing.epoch)
 
     def measure_pace(self, state: RunState, report: Report) -> Pace:
-        # How long a whole batch would take is not known from its slices.
         if (work := report.work) is None or not work.seconds:
             return Pace(None, None)
         units = state.sharing.samples or 1
         joined = units * work.fraction / work.seconds
+        if whole := min(state.use.times.whole.values(), default=0.0):
+            return Pace(joined, units / whole)
         if report.data.division != BATCHES or report.parts is None:
-            return Pace(joined, None)
+            return Pace(joined, None)  # How long a whole batch would take is not known from its slices.
         alone = report.parts.divided + report.parts.repeated - report.overhead.step
         return Pace(joined, units / alone if alone > 0 else None)
 

@@ -38,7 +38,8 @@ def settle(state: RunState, plan: Plan, survivors: Collection[int | None]) -> Sh
         before = sharing.settled.get(machine, state.global_step)
         own = state.of(machine)
         if is_all_reduced:
-            before = max(before, min(state.all_reduce.step, state.global_step))
+            covered = state.global_step if plan.has_whole_steps else state.all_reduce.step
+            before = max(before, min(covered, state.global_step))
         if machine in plan.weights and machine in survivors:
             settled[machine] = max(before, min(own.reached, global_steps[machine]))
         else:

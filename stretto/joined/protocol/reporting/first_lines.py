@@ -17,7 +17,7 @@ from stretto.joined.protocol.run_state import RunConfig
 def describe_start(plan: Plan, config: RunConfig, weights: int) -> Iterator[Detail | str]:
     """Yield that line, its details, and any warning."""
     division = division_of(config)
-    if config.machines == 1 and plan.is_exact:
+    if plan.state.use.trainer is not None:
         yield f"one machine trains {weights:,} weights. After a crash, its script continues from the last save"
         return
     first = plan.participants[0].report
@@ -43,7 +43,7 @@ def describe_start(plan: Plan, config: RunConfig, weights: int) -> Iterator[Deta
 
 def find_first_deviation(plan: Plan, config: RunConfig) -> Reason | None:
     """Return why an all-reduce will not train the script's own model, if the first steps have shown that."""
-    if not plan.is_exact:
+    if not plan.is_exact or plan.state.use.trainer is not None:
         return None
     found = [plan.state.all_reduce.deviation, *(one.report.deviation for one in plan.participants)]
     if division_of(config).shrinks_batches and plan.participants[0].report.data.recipe.slices_batch_norm:

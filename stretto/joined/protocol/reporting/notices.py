@@ -12,10 +12,12 @@ from stretto.hooks.shared.shortcuts import SLICING
 from stretto.joined.protocol import attendance, rates
 from stretto.joined.protocol.attendance import is_current
 from stretto.joined.protocol.divisions import division_of
+from stretto.joined.protocol.machine_use import MachineUse
 from stretto.joined.protocol.plan import Plan
 from stretto.joined.protocol.reporting.advice import advise_shares
 from stretto.joined.protocol.reporting.first_lines import describe_start, find_first_deviation
 from stretto.joined.protocol.reporting.reasons import explain
+from stretto.joined.protocol.reporting.spares import advise_sharing, describe_call, describe_choice
 from stretto.joined.protocol.reporting.sync_modes import describe_sync_mode
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig, RunState
 from stretto.joined.protocol.status import Participant, Status
@@ -43,6 +45,9 @@ class Notices:
         self._is_resumed = False
         self._has_peaked = False
         self._first_deviation: Reason | None = None
+        self._start: tuple[list[Detail | str], Reason | None] | None = None
+        """The first lines, and the deviation that they name, until the machines are known to share their steps."""
+        self._use = MachineUse()
         self._present: dict[int, Status] | None = None
         self._spares: dict[int, Status] = {}
         self._returning: set[int] = set()
@@ -62,7 +67,7 @@ class Notices:
         self._name_spares(statuses)
         if before is None:
             return
-        self._name_changes(before, self._present, config)
+        self._name_changes(before, self._present, state, config)
         for status in stalled:
             self._say(
                 f"the script of machine {status.name} has been stalled for {status.quiet_seconds:.0f} s, so the others "
@@ -80,15 +85,19 @@ class Notices:
                 "go on without its shard of the data"
             )
 
-    def _name_changes(self, before: Mapping[int, Status], now: Mapping[int, Status], config: RunConfig) -> None:
+    def _name_changes(
+        self, before: Mapping[int, Status], now: Mapping[int, Status], state: RunState, config: RunConfig
+    ) -> None:
         consequence = _TAKEN_OVER if division_of(config).reassigns_work else _VACANT_SHARD
-        for machine in before.keys() - now.keys():
+        if state.use.trainer is not None:
+            consequence = "It was a spare"
+        for machine in before.keys() - now.keys() - {state.use.trainer}:
             self._say(f"machine {before[machine].name} has left the run or is lost. {consequence}")
         for machine in before.keys() & now.keys():
             if (lost := before[machine]).label != (spare := now[machine]).label:
                 self._say(f"machine {lost.name} has left the run or is lost. A spare takes over as {spare.name}")
         for machine in now.keys() - before.keys():
-            is_back = now[machine].state != "starting"
+            is_back = now[machine].state not in ("starting", "spare")
             self._returning |= {machine} if is_back else set()
             self._say(f"machine {now[machine].name} {'is back' if is_back else 'has joined the run'}")
         self._returning &= {machine for machine, status in now.items() if status.state != "starting"}
@@ -125,9 +134,17 @@ class Notices:
     def on_start(self, plan: Plan, config: RunConfig, weights: int) -> None:
         if SLICING in config.disabled_shortcuts:
             return  # The line about the new start has said how the machines train.
-        for line in describe_start(plan, config, weights):
+        self._start = list(describe_start(plan, config, weights)), find_first_deviation(plan, config)
+        if plan.state.use.trainer is not None or not plan.state.use.is_undivided:
+            self._say_start()
+
+    def _say_start(self) -> None:
+        if self._start is None:
+            return
+        lines, self._first_deviation = self._start
+        self._start = None
+        for line in lines:
             self._say(line)
-        self._first_deviation = find_first_deviation(plan, config)
         if self._first_deviation is not None:
             self._said.add(self._first_deviation.cause)
 
@@ -155,7 +172,8 @@ class Notices:
             self._name_deviation(state.all_reduce.deviation)
             if state.round == 1:
                 self._first_deviation = state.all_reduce.deviation or self._first_deviation
-        if state.round and division_of(config).allows_all_reduce and state.all_reduce.bits:
+        is_shared = state.use.trainer is None and state.use.chosen is None
+        if state.round and division_of(config).allows_all_reduce and state.all_reduce.bits and is_shared:
             self._name_mode(state, config)
         if state.cadence.is_short and config.options.lr_factor is None:
             self._say_once(
@@ -183,7 +201,8 @@ class Notices:
     def on_round(self, before: RunState, plan: Plan, config: RunConfig, speeds: Mapping[int, float]) -> None:
         self._next_notice = _FIRST_NOTICE_SECONDS
         state = plan.state
-        if config.machines == 1 and plan.admitted:
+        self._describe_use(before, plan, config)
+        if state.use.trainer in plan.admitted:
             self._say(f"the script has replayed its finished steps, and trains on after step {state.global_step:,}")
             return
         if before.round and state.leader not in (None, before.leader):
@@ -209,6 +228,18 @@ class Notices:
             self._find_long_warm_up(before, plan)
         training = [one for one in plan.participants if one.machine not in idle]
         self._find_separate_models([one for one in training if one.report.steps > 1])
+
+    def _describe_use(self, before: RunState, plan: Plan, config: RunConfig) -> None:
+        use = plan.state.use
+        if use.trainer is not None and before.use.trainer is None:
+            line = describe_choice(self._name(use.trainer), plan.state.global_step, use.comparison)
+            advice = advise_sharing(plan.participants[0].report.data, config.machines)
+            self._say(f"{line}. {advice}" if use.comparison.machines > 1 else line)
+        elif use.calls_spares and not self._use.calls_spares:
+            self._say(describe_call(use.comparison))
+        elif not use.is_undivided:
+            self._say_start()
+        self._use = use
 
     def _describe_rates(self, one: Participant, before: RunState, plan: Plan) -> None:
         state = plan.state
@@ -241,12 +272,14 @@ class Notices:
             self._say(Detail(text))
 
     def _describe_changes(self, before: RunState, state: RunState) -> None:
+        if state.use.chosen is not None or state.use.trainer is not None:
+            return
         old = before.sharing.assignments[-1]
         new = state.sharing.assignments[-1]
         spares = [m for m, own in state.replicas.items() if own.round == state.round and not new.fraction_of(m)]
         spares = [machine for machine in spares if old.fraction_of(machine)]
         has_same_machines = [*map(bool, new.fractions)] == [*map(bool, old.fractions)]  # (else a line has told why)
-        if new != old and (spares or has_same_machines):
+        if new.fractions != old.fractions and (spares or has_same_machines):
             parts = " : ".join(f"{x:.0%}" for x in new.fractions)
             line = f"from step {new.start:,} on, the parts of a step are {parts}"
             line += "".join(f"; machine {self._name(machine)} is a spare" for machine in spares)

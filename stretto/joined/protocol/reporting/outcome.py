@@ -6,7 +6,7 @@ from typing import Final
 
 from stretto.hooks.shared.reasons import Cause
 from stretto.joined.protocol.agreement import has_too_many_machines
-from stretto.joined.protocol.divisions import EpochTally, StepTally, division_of, sync_mode_of
+from stretto.joined.protocol.divisions import EpochTally, StepTally, division_of
 from stretto.joined.protocol.reporting.reasons import explain
 from stretto.joined.protocol.reporting.sync_modes import describe_model, find_deviation
 from stretto.joined.protocol.run_state import RunConfig, RunState
@@ -23,7 +23,7 @@ def describe_tally(tally: EpochTally | StepTally, final: Status | None, state: R
         if final is not None and config.options.divide == "auto":
             line += "; the steps were not shared, so the model differs from that of one machine"
         return f"{line}; at first, the machines trained the same batches" if state.inputs.was_equal else line
-    if config.machines == 1 and sync_mode_of(config, state).is_synchronous:
+    if state.use.trainer is not None and state.use.is_undivided:
         line = f"one machine has made {tally.steps:,} steps"
         deviation = find_deviation(state)
         return f"{line}, but the model is not quite the script's own: {explain(deviation)}" if deviation else line
@@ -51,7 +51,7 @@ def _describe_epochs(tally: EpochTally, config: RunConfig) -> str:
 
 
 def _describe_steps(tally: StepTally, state: RunState) -> str:
-    line = f"the machines have shared {tally.steps:,} steps"
+    line = f"the machines have {'shared' if state.use.trainer is None else 'made'} {tally.steps:,} steps"
     if tally.missed:
         samples = f"about {tally.missed * state.sharing.samples:,.0f} samples, or " if state.sharing.samples else ""
         line += f", and have missed {samples}{tally.missed_fraction:.2%} of the work"

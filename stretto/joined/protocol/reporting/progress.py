@@ -16,6 +16,7 @@ from stretto.joined.protocol.replicas import ReplicaState
 from stretto.joined.protocol.reporting.advice import advise
 from stretto.joined.protocol.reporting.history import History
 from stretto.joined.protocol.reporting.losses import find_evaluation, is_finite, mean_loss
+from stretto.joined.protocol.reporting.spares import advise_sharing
 from stretto.joined.protocol.reporting.sync_modes import describe_model, judge_model
 from stretto.joined.protocol.reporting.traffic import HourlyRate
 from stretto.joined.protocol.run_state import RunConfig, RunState
@@ -25,6 +26,7 @@ from stretto.monitoring.overview import Evaluation, MachineRow, MachineState, Ov
 _RECENT_SECONDS: Final = 60.0
 _MEASURED_SECONDS: Final = 5.0
 """A shorter training says too little for an estimate or for advice."""
+_POOR_SPEEDUP: Final = 1.2
 _OVERVIEWS: Final = 2000
 """This many come a second apart. Later ones are rarer, as are those of more than ``_MANY_MACHINES``."""
 _MANY_MACHINES: Final = 8
@@ -33,6 +35,7 @@ _LAST_ROUNDS: Final = 32
 _LAST_PART: Final = 0.1
 _AWAY: Final = ("absent", "lost", "failed", "starting", "catching up")
 _STATES: Final[Mapping[str, MachineState]] = {
+    "spare": "spare",
     "starting": "starting",
     "ending": "ending",
     "finished": "finished",
@@ -72,6 +75,9 @@ class Progress:
         """The seconds without steps in the last rounds. In one of them, the machines wait for one that is lost."""
         self._history = History()
         self._hourly = HourlyRate()
+        self._advice_for_sharing = ""
+        self.advice_for_speed = ""
+        """At the end, what would have helped if the speedup is poor."""
         self._speeds_alone: dict[int, float] = {}
         """What each machine would train in a second without the hooks."""
 
@@ -123,7 +129,10 @@ class Progress:
         work = sum(one.steps for one in current) if trained is None else trained - earlier
         if self._history.measured_at is None:
             self._history.is_resumed = before.has_begun
+        if state.use.times.whole:
+            self._speeds_alone = {}
         for number, report in reports.items():
+            self._advice_for_sharing = advise_sharing(report.data, config.machines)
             if _is_timed(report) and (speed := division.measure_pace(state, report).alone):
                 self._speeds_alone[number] = speed
         self._add_times(work, reports)
@@ -187,6 +196,8 @@ class Progress:
         interval = (
             "every step" if sync_mode_of(config, state).is_synchronous else f"every {state.cadence.interval} steps"
         )
+        if not state.use.exchanges:
+            interval = "none"
         overview = Overview(
             shares_steps=not division.has_shards,
             machines=rows,
@@ -212,7 +223,11 @@ class Progress:
             strategy=interval if config.is_default else config.strategy,
             pause=max(1.0, self._history.seconds / _OVERVIEWS) * max(1.0, len(rows) / _MANY_MACHINES),
         )
-        return self._with_estimates(self._with_pace(overview), division)
+        overview = self._with_pace(overview)
+        if config.machines == 1:
+            return overview
+        overview = self._with_estimates(overview, division)
+        return overview if state.use.trainer is None else replace(overview, advice=self._advice_for_sharing)
 
     def _with_pace(self, overview: Overview) -> Overview:
         if not self._round_ends or (first := self._round_ends[0]).time == (last := self._round_ends[-1]).time:
@@ -260,7 +275,10 @@ class Progress:
         ``advice`` is for a better model. It replaces the advice for speed.
         """
         last = self._describe(statuses, state, config)
-        is_known = last.speedup is not None and not last.is_imitated  # (alone, a script would have all the cores)
+        # Alone, a copy of --local would have all the cores. Its speedup matters only where the run chooses by it.
+        is_known = last.speedup is not None and (config.may_train_alone or not last.is_imitated)
+        if config.may_train_alone and last.speedup is not None and last.speedup < _POOR_SPEEDUP:
+            self.advice_for_speed = last.advice or (self._advice_for_sharing if last.shares_steps else "")
         speedup = f"; the training was {last.describe_speedup()}" if is_known else ""
         lines = [said[0] + speedup, *said[1:]]
         reported = [line for line in (*lines, self._summarize(last)) if line]

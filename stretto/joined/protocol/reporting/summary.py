@@ -31,9 +31,10 @@ def describe_end(statuses: Sequence[Status], state: RunState, config: RunConfig)
     holders = [status for status in finished if status in find_holders(statuses, final)]
     others = [status for status in finished if status not in holders]
     place = f"the result is that of machine {final.name}, whose command has run in {final.folder}"
-    is_as_usual = final.machine == 0 and len(holders) == config.machines
+    is_alone = state.use.trainer is not None
+    is_as_usual = final.machine == 0 and (is_alone or len(holders) == config.machines)
     lines: list[Detail | str] = [
-        _name_holders(final, holders, finished, config),
+        _name_holders(final, holders, finished, config, is_alone=is_alone),
         Detail(place) if is_as_usual else place,
     ]
     if final.has_false_past:
@@ -63,10 +64,14 @@ def _describe_early_stops(statuses: Sequence[Status], state: RunState) -> Iterat
         )
 
 
-def _name_holders(final: Status, holders: Sequence[Status], finished: Sequence[Status], config: RunConfig) -> str:
+def _name_holders(
+    final: Status, holders: Sequence[Status], finished: Sequence[Status], config: RunConfig, *, is_alone: bool
+) -> str:
     steps = _steps(final.global_step)
     if config.machines == 1:
         return f"the training has finished after {steps}"
+    if is_alone:
+        return f"machine {final.name} has the final model, after {steps}"
     if len(holders) == config.machines:
         have_same_steps = all(status.global_step == final.global_step for status in holders)
         where = "each" if have_same_steps else f"machine {final.machine}"

@@ -81,6 +81,8 @@ def find_deviation(state: RunState) -> Reason | None:
 def describe_model(state: RunState, config: RunConfig) -> str:
     """Describe all steps of the run."""
     own = state.all_reduce
+    if state.use.trainer is not None and state.use.is_undivided and judge_model(state, config) == "exact":
+        return "one machine has computed all of each step, as the script does by itself"
     differs = f"so the model differs from that of one machine{_offer_all_reduce(own)}"
     if own.local_steps:
         count = own.local_steps + (0 if own.until is None else state.global_step - own.until)
@@ -90,6 +92,8 @@ def describe_model(state: RunState, config: RunConfig) -> str:
         return f"they made local steps{after}, {differs}"
     counts = [f"to {bits} bits in {count:,}" for bits, count in sorted(own.rounded_steps.items())]
     how = f"gradients, rounded {' and '.join(counts)} of the steps" if counts else "exact gradients in each step"
+    if state.use.trainer is not None:
+        how = f"{how.removesuffix(' in each step')} in any steps that they shared"
     if deviation := find_deviation(state):
         degree = "not" if deviation.cause in (Cause.UNEQUAL_CHOICES, Cause.UNEQUAL_ENDS) else "not quite"
         return f"they all-reduced their {how}, but the model is {degree} that of one machine: {explain(deviation)}"
@@ -128,7 +132,7 @@ def _offer_all_reduce(own: AllReduceState) -> str:
 
 def _offer_exact(own: AllReduceState) -> str:
     """The estimate takes all time for that of the link, also that of rounding."""
-    more = own.seconds[EXACT] - own.seconds[own.bits] if own.seconds else 0.0
+    more = own.seconds[EXACT] - own.seconds[own.bits] if own.bits in own.seconds else 0.0
     cost = f", and adds up to {_describe_seconds(more, own)}" if more >= 0.001 else ""
     return f". {_name_option(EXACT)} is exact{cost}"
 

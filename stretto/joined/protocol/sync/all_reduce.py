@@ -31,6 +31,7 @@ _ROUND_SECONDS: Final = 180.0
 _REPAIRING: Final = 0.1
 """The part of the time that such rounds may take if each must average all weights, as among unlike GPUs."""
 _MIN_STEPS: Final = 2
+_TIMED_STEPS: Final = 3
 # One machine needs rounds only to save. Before a stop, it asks its rank for one.
 _SECONDS_ALONE: Final = 5.0
 _MAX_STEPS_ALONE: Final = 256
@@ -51,6 +52,8 @@ class AllReduce:
             plan = plan.after(events.ObstacleFound(because(Cause.HIDDEN_GRADIENTS)))
         if plan.state.all_reduce.obstacle:
             plan = plan.after(events.LocalStepsBegun())
+        if (trainer := plan.state.use.trainer) in plan.weights:
+            plan = dataclasses.replace(plan, weights={trainer: 1.0})
         written = dict.fromkeys(plan.weights, frozenset(slot.tensor for slot in slots))
         if not before.round and before.all_reduce.step and not before.all_reduce.optimizers_differ:
             written = _find_common_tensors(plan) | written
@@ -68,7 +71,7 @@ class AllReduce:
                 if norms and suspicion.last_step >= plan.state.global_step - 1:
                     raise unchecked_suspect(machine, f"not finite in step {suspicion.last_step:,}")
             return plan
-        are_comparable = len(set(plan.written.values())) == 1
+        are_comparable = len(set(plan.written.values())) == 1 and not plan.has_whole_steps
         if len(finite) == len(norms) and (not are_comparable or min(finite) >= (1 - _DRIFT) * max(finite)):
             return plan
         return plan.after(_blame_drift(plan.state))
@@ -89,7 +92,12 @@ class AllReduce:
     def steps_to_next_round(self, state: RunState, plan: Plan, weights: Weights) -> int:
         """The run can be saved only in a round, so long steps get more rounds."""
         step = max((one.report.step_seconds for one in plan.participants if one.machine in plan.weights), default=0.0)
-        if step and weights.config.machines == 1 and plan.participants[0].report.data.recipe.ranks == 1:
+        use = state.use
+        if use.needs_timing or use.chosen is not None:
+            lead = max(0, state.sharing.assignments[-1].start - 1 - state.global_step)
+            return max(1, lead + (_TIMED_STEPS if use.needs_timing and step < _SECONDS_ALONE else 0))
+        is_alone = use.trainer is not None and not use.calls_spares
+        if step and is_alone and plan.participants[0].report.data.recipe.ranks == 1:
             return max(_MIN_STEPS, min(_MAX_STEPS_ALONE, int(_SECONDS_ALONE / step)))
         seconds = max(_ROUND_SECONDS, state.all_reduce.seconds.get(EXACT, 0.0) / _REPAIRING)
         return MIN_INTERVAL if step * MIN_INTERVAL <= seconds else max(_MIN_STEPS, int(seconds / step))
@@ -98,12 +106,14 @@ class AllReduce:
 def may_only_compare(plan: Plan, statuses: Sequence[Status]) -> bool:
     """Return whether a round needs no weights if all scripts have the same ones.
 
-    A machine whose script does not train needs them in each round, since it may be the one that survives.
+    Beside shared steps, a machine whose script does not train needs them in each round: it may be the one to survive.
     """
     if plan.needs_full_sync or plan.admitted or plan.state.all_reduce.optimizers_differ or has_newcomer(statuses):
         return False
     if any(one.report.new or one.report.is_first or one.report.written for one in plan.participants):
         return False
+    if not plan.state.use.exchanges:
+        return bool(plan.weights) and not any(s.wants_weights for s in statuses if s.machine in plan.weights)
     return all(status.machine in plan.weights and not status.wants_weights for status in statuses)
 
 

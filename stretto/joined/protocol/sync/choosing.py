@@ -30,6 +30,8 @@ _CLEARLY_FASTER: Final = 0.6
 _URGENT_SECONDS: Final = 0.25
 _URGENT_SENDING_SECONDS: Final = 0.125
 _HOPELESS_SECONDS: Final = 10.0
+_APART_SECONDS: Final = 0.25
+_APART_FRACTION: Final = 0.5
 _DELAYS: Final = 3
 """Those of the statuses, of the way to the owner of a tile, and of the way back."""
 _FIXED_SECONDS: Final = 0.003
@@ -115,6 +117,14 @@ def choose_first(costs: AllReduceCosts) -> int:
 def is_hopeless(costs: AllReduceCosts, computing: float) -> bool:
     """A long all-reduce is not tried if even the first step, which is the slowest, is too short for it."""
     return costs.seconds(LEAST_BITS) > _HOPELESS_SECONDS and choose(costs, computing) == LOCAL_STEPS
+
+
+def prefers_apart(seconds: Mapping[int, float], computing: float) -> bool:
+    """Return whether the first steps do without an all-reduce of these seconds, until they are timed.
+
+    If they are shared after all, that may cost a copy of the optimizer state. So the link must give cause for doubt.
+    """
+    return seconds.get(EXACT, 0.0) > _APART_SECONDS and seconds[EXACT] > _APART_FRACTION * computing
 
 
 def can_return(costs: AllReduceCosts, computing: float) -> bool:

@@ -29,6 +29,7 @@ _MAX_BYTES: Final = 16 << 20
 _PROBE_SECONDS: Final = 0.25
 _PROBE_DELAYS: Final = 10
 _TILE_NUMEL: Final = 64
+_BYTES_PER_WEIGHT: Final = {EXACT: 4.0, LEAST_BITS: 0.6}
 _SUDDEN_JAM: Final = 100
 """A link that has only just become slow is taken to stay so for this many all-reduces."""
 _PROBING: Final = 0.01
@@ -68,7 +69,8 @@ class LinkMonitor:
         bits = choosing.limit_to_worthwhile(EXACT, choosing.choose_first(costs), costs, left)
         state = apply(state, _choose(max(bits, self._find_least_bits(offers, 1)), costs))
         computing = max(offer.seconds for offer in offers.values())
-        if choosing.is_hopeless(costs, computing) and is_worth_another_model(costs.seconds(LEAST_BITS), left):
+        is_hopeless = choosing.is_hopeless(costs, computing) and not state.use.avoids_local_steps
+        if is_hopeless and is_worth_another_model(costs.seconds(LEAST_BITS), left):
             return apply(state, _blame_link(costs, computing))
         return state
 
@@ -108,11 +110,23 @@ class LinkMonitor:
             return state
         costs, seconds = self._probe(own.sizes, state.delay)
         computing = max(1e-6, *(one.report.step_seconds for one in active)) / own.turns
-        rate = costs.rate if self._gradients.is_in_memory else 1 / (1 / costs.rate + 1 / choosing.CODEC_RATE)
-        if choosing.can_return(replace(costs, rate=rate), computing):
+        if choosing.can_return(self._add_codec(costs), computing):
             return apply(state, events.LinkRecovered(), _choose(choosing.choose_first(costs), costs))
         pause = min(64 * MIN_INTERVAL, max(MIN_INTERVAL, round(seconds / _PROBING / computing / own.turns)))
         return apply(state, events.ProbePostponed(step + pause))
+
+    def measure(self, state: RunState, weights: int) -> RunState:
+        """While one machine trains so many weights, find out what an all-reduce would take."""
+        sizes = {bits: round(weights * nbytes) for bits, nbytes in _BYTES_PER_WEIGHT.items()}
+        costs, _ = self._probe(sizes, state.delay)
+        exact = costs.seconds(EXACT)
+        rounded = exact if self._gradients.is_in_memory else min(exact, self._add_codec(costs).seconds(LEAST_BITS))
+        return apply(state, events.LinkProbed({EXACT: exact, LEAST_BITS: rounded}))
+
+    def _add_codec(self, costs: AllReduceCosts) -> AllReduceCosts:
+        if self._gradients.is_in_memory:
+            return costs
+        return replace(costs, rate=1 / (1 / costs.rate + 1 / choosing.CODEC_RATE))
 
     def _probe(self, sizes: Mapping[int, int], delay: float) -> tuple[AllReduceCosts, float]:
         """Return the costs, and the seconds of the probe. It grows, since both TCP and the memory must warm up."""
@@ -134,6 +148,10 @@ class LinkMonitor:
 def _review_bits(state: RunState, sizes: Mapping[int, int]) -> int:
     own = state.all_reduce
     wanted = choosing.review(own.timings, own.bits, sizes, state.delay)
+    if state.use.avoids_local_steps:
+        wanted = max(wanted, LEAST_BITS)
+    if state.use.is_undivided and state.use.needs_timing:
+        return own.bits  # If one machine takes over, it has exactly the script's model.
     if wanted >= own.bits:
         return wanted if own.step >= own.keeps_rounding_until else own.bits
     left = _count_all_reduces_left(state)
@@ -149,7 +167,8 @@ def _count_all_reduces_left(state: RunState) -> int:
     """Only the first round tells the length of a training. Until then, a choice is for one interval."""
     own = state.all_reduce
     step = max(own.step, state.global_step)
-    return own.turns * (expect_steps_left(step, state.last_step) if state.round else MIN_INTERVAL)
+    left = expect_steps_left(step, state.last_step, state.use.times.epoch_end)
+    return own.turns * (left if state.round else MIN_INTERVAL)
 
 
 def _count_bytes(offers: Offers) -> dict[int, int]:

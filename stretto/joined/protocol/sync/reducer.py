@@ -17,11 +17,12 @@ from stretto.hooks.shared.tiles import EXACT, Precision, TileLayout
 from stretto.joined.protocol import events
 from stretto.joined.protocol.attendance import can_catch_up, find_done, is_active
 from stretto.joined.protocol.events import apply
+from stretto.joined.protocol.machine_use import MachineUse
 from stretto.joined.protocol.ports import GradientBuffer, Group, Host, Script
 from stretto.joined.protocol.replicas import ReplicaEvent, ReplicaState
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Status
-from stretto.joined.protocol.sync import contributions, early_sums
+from stretto.joined.protocol.sync import choosing, contributions, early_sums
 from stretto.joined.protocol.sync.contributions import Offers
 from stretto.joined.protocol.sync.early_sums import EarlySum
 from stretto.joined.protocol.sync.link_monitor import LinkMonitor
@@ -74,13 +75,18 @@ class GradientReducer:
             _answer(script, _DECLINED)
         return structs.replace(status, gradients=None)
 
-    def run(self, state: RunState, statuses: Sequence[Status], script: Script | None) -> RunState:
+    def run(
+        self, state: RunState, statuses: Sequence[Status], script: Script | None, *, may_go_apart: bool = False
+    ) -> RunState:
         """All-reduce the gradients of the waiting scripts, and return the new state. All machines call it together."""
         waiting = _find_offers(statuses)
         if state.round and self._is_required and self._dismiss_other_precision(state, waiting):
             return state
         if self._link.must_begin(state, waiting, len(statuses)):
             state = self._link.begin(state, waiting, len(statuses))
+        if may_go_apart and _should_go_apart(state, statuses, waiting):
+            _answer(script, Proceed(is_reduced=False, is_alone=True))
+            return apply(state, events.LinkRecovered(), events.UseUpdated(MachineUse(is_apart=True, is_undivided=True)))
         if objections := self._find_objections(state, statuses, waiting):
             _answer(_if_among(script, waiting), _DECLINED)
             return apply(state, *objections)
@@ -229,6 +235,16 @@ class GradientReducer:
 
 def _find_offers(statuses: Sequence[Status]) -> dict[int, Gradients]:
     return {s.machine: s.gradients for s in statuses if s.machine is not None and s.gradients}
+
+
+def _should_go_apart(state: RunState, statuses: Sequence[Status], waiting: Offers) -> bool:
+    """In their first steps, plain loops all compute the same. They need no all-reduce until they divide the work."""
+    if state.has_begun or state.all_reduce.deviation or len(waiting) < len(statuses):
+        return False
+    offers = waiting.values()
+    are_alike = len({(x.global_step, x.origin) for x in offers}) == 1 and not _compare_precisions(waiting)
+    is_slow = choosing.prefers_apart(state.all_reduce.seconds, max(offer.seconds for offer in offers))
+    return are_alike and is_slow and all(offer.can_go_alone for offer in offers)
 
 
 def _find_tiles(offers: Offers) -> tuple[TileLayout, ...]:

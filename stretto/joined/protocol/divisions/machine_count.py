@@ -1,0 +1,220 @@
+"""Chooses, before each round, whether the machines share their steps or one of them trains alone.
+
+``machine_use.py`` has the phases. Among machines that share, ``balancing.py`` leaves out those that are too slow.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from stretto.hooks.shared.reasons import Cause, because
+from stretto.hooks.shared.recipes import SLICES
+from stretto.hooks.shared.shortcuts import SLICING
+from stretto.hooks.shared.tiles import EXACT
+from stretto.joined.protocol import events, trade_offs
+from stretto.joined.protocol.divisions import step_times
+from stretto.joined.protocol.divisions.balancing import find_workloads
+from stretto.joined.protocol.events import apply
+from stretto.joined.protocol.layout import count_weights
+from stretto.joined.protocol.machine_use import Comparison
+from stretto.joined.protocol.replicas import ReplicaState
+from stretto.joined.protocol.run_state import RunConfig, RunState
+from stretto.joined.protocol.status import Participant, Status
+from stretto.joined.protocol.sync import choosing
+from stretto.joined.protocol.sync.choosing import LEAST_BITS
+from stretto.joined.protocol.sync.step_costs import StepCosts
+
+_LEAST_STEPS_FOR_TIMING: Final = 50
+"""In a shorter training, the whole steps would cost too much of the gain."""
+_FRESH_STEPS: Final = 256
+"""An older time of a whole step is measured again before it decides."""
+_TIMING_GROWTH: Final = 4
+"""It is also measured again whenever the training has become this many times as long."""
+# Steps that have been shared for a while must first lose this part of their time, or so many seconds.
+_PATIENCE: Final = 0.01
+_PATIENCE_SECONDS: Final = 60.0
+_PAUSE_SECONDS: Final = 120.0
+"""The least time between two looks at the link. It doubles with each call of the spares, up to a limit."""
+_MAX_DOUBLINGS: Final = 5
+_TRYING: Final = 0.02
+"""The part of the time that copies for the spares may take, if all their calls are in vain."""
+
+
+def needs_probe(config: RunConfig, state: RunState, statuses: Sequence[Status]) -> bool:
+    """Return whether the next round looks at the link, because the spares may have become useful."""
+    use = state.use
+    if use.trainer not in use.times.whole or use.calls_spares or len(statuses) == 1 or not config.may_train_alone:
+        return False
+    before = use.comparison
+    has_longer_steps = trade_offs.is_clear_gain(use.times.whole[use.trainer], before.alone)
+    return state.global_step >= before.expires or len(statuses) > before.machines or has_longer_steps
+
+
+class MachineCount:
+    """The choice of one round, to which the ``active`` scripts have come."""
+
+    def __init__(self, config: RunConfig, statuses: Sequence[Status], active: Sequence[Participant]) -> None:
+        self._config = config
+        self._statuses = statuses
+        self._active = active
+        self._step = active[0].global_step
+        self._data = active[0].report.data
+
+    def review(self, state: RunState) -> RunState:
+        """Return the state from which the round is planned."""
+        if any(one.report.hides_gradients for one in self._active):  # (a copy would lack that optimizer's state)
+            return _update(state, trainer=None, chosen=None, is_apart=False, needs_timing=False)
+        if not self._config.may_train_alone:
+            return _update(state, calls_spares=state.use.trainer is not None and self._has_work_for_others)
+        has_probed = needs_probe(self._config, state, self._statuses)
+        state = _update(state, times=step_times.measure(state, self._active))
+        if state.use.trainer is not None:
+            return self._review_spares(state) if has_probed else self._count_spares(state)
+        if not state.has_begun and not self._data.recipe.framework:
+            state = _update(state, is_undivided=True)
+        if any(one.machine == state.use.chosen for one in self._active):
+            return state
+        return self._review_sharing(_update(state, chosen=None))
+
+    @property
+    def _has_work_for_others(self) -> bool:
+        return len(self._statuses) > 1 and (self._data.recipe.micro_batches > 1 or self._has_slices)
+
+    @property
+    def _has_slices(self) -> bool:
+        return self._data.division == SLICES and SLICING not in self._config.disabled_shortcuts
+
+    def _count_steps_left(self, state: RunState) -> int:
+        return trade_offs.expect_steps_left(self._step, state.last_step, state.use.times.epoch_end, least=0)
+
+    def _find_costs(self, state: RunState, machines: int) -> StepCosts:
+        """What has not been measured is taken at its best."""
+        own = state.all_reduce
+        times = state.use.times
+        alone = step_times.time_alone(times, self._active)
+        fraction = find_workloads(self._data.recipe, self._data.division, machines)[1]
+        seconds = own.seconds or dict.fromkeys((EXACT, LEAST_BITS), 0.0)
+        if own.timings:
+            quickest = choosing.estimate_best(own.timings, own.bits, own.sizes, state.delay)
+            seconds = {bits: quickest.seconds(bits) for bits in own.sizes}
+        return StepCosts(
+            alone=alone,
+            computing=alone * max(fraction, times.computing if machines <= times.workers else 0.0),
+            all_reduce=seconds,
+            turns=own.turns,
+            weights=count_weights(slot for stage in self._config.stages for slot in stage),
+            delay=state.delay,
+            steps_made=self._step,
+            steps_left=trade_offs.expect_steps_left(self._step, state.last_step, times.epoch_end),
+            keeps_all_reduce=trade_offs.may_divide_epochs(self._data, machines),
+        )
+
+    def _compare(self, state: RunState, costs: StepCosts, shared: float) -> Comparison:
+        pause = max(_PAUSE_SECONDS, costs.copy_seconds / _TRYING if state.use.calls else 0.0)
+        steps = pause * 2 ** min(state.use.calls, _MAX_DOUBLINGS) / costs.alone
+        return Comparison(
+            alone=costs.alone, shared=shared, machines=len(self._statuses), expires=self._step + round(steps)
+        )
+
+    # While one machine trains
+
+    def _count_spares(self, state: RunState) -> RunState:
+        """One that replaces a lost spare is a reason to look again."""
+        before = state.use.comparison
+        return _update(state, comparison=replace(before, machines=min(before.machines, len(self._statuses))))
+
+    def _review_spares(self, state: RunState) -> RunState:
+        costs = self._find_costs(state, len(self._statuses))
+        state = _update(state, comparison=self._compare(state, costs, costs.shared))
+        gains = trade_offs.is_worth_calling_spares(costs.alone, costs.shared, costs.steps_left, costs.copy_seconds)
+        if not (gains and self._has_work_for_others):
+            return state
+        return _update(
+            state, calls_spares=True, calls=state.use.calls + 1, avoids_local_steps=not costs.allows_local_steps
+        )
+
+    # While all machines train
+
+    def _review_sharing(self, state: RunState) -> RunState:
+        costs = self._find_costs(state, len(self._active))
+        state = self._judge_local_steps(state, costs)
+        times = state.use.times
+        is_timed = bool(costs.alone) and times.timed_at == self._step
+        if state.use.is_apart and not any(one.report.whole_seconds for one in self._active):
+            return _update(state, needs_timing=True)
+        if state.use.needs_timing and not is_timed:
+            return state
+        shared = self._find_shared_seconds(state, costs)
+        is_slower = bool(costs.alone) and trade_offs.prefers_one_machine(
+            costs.alone, shared, self._count_steps_left(state)
+        )
+        if self._is_timing_due(state, costs, is_slower=is_slower):
+            return _update(state, needs_timing=True)
+        was_apart = state.use.is_apart
+        state = _update(state, needs_timing=False, is_apart=False)
+        if is_slower and self._can_stop_others(state):
+            comparison = self._compare(state, costs, shared)
+            state = _update(state, chosen=self._find_fastest(state), comparison=comparison, avoids_local_steps=True)
+            return apply(state, events.LinkRecovered())
+        if was_apart and costs.shared < costs.alone < costs.with_all_reduce:
+            slowdown = costs.with_all_reduce / costs.computing
+            return apply(state, events.ObstacleFound(because(Cause.SLOW_LINK, slowdown)))
+        return state
+
+    def _judge_local_steps(self, state: RunState, costs: StepCosts) -> RunState:
+        """The link monitor compares them only with the all-reduce."""
+        avoids = not costs.allows_local_steps if costs.alone else costs.keeps_all_reduce
+        own = state.all_reduce
+        if avoids and own.until is None and own.obstacle is not None and own.obstacle.cause is Cause.SLOW_LINK:
+            state = apply(state, events.LinkRecovered())
+        return _update(state, avoids_local_steps=avoids)
+
+    def _find_shared_seconds(self, state: RunState, costs: StepCosts) -> float:
+        """Return the measured time, or at first the predicted one; 0 while neither can be trusted."""
+        times = state.use.times
+        if not times.workers or (not state.use.calls and self._step - state.sharing.first < _LEAST_STEPS_FOR_TIMING):
+            is_known = state.use.is_apart or len(state.all_reduce.timings) >= choosing.FEW_TIMINGS
+            if is_known and len(times.shared) < step_times.WINDOWS:
+                return costs.shared
+        is_young = self._step - state.sharing.first < _FRESH_STEPS
+        patience = 0.0 if is_young else min(_PATIENCE_SECONDS, _PATIENCE * self._active[0].report.effort.working)
+        return min(times.shared) if len(times.shared) == step_times.WINDOWS and times.lost >= patience else 0.0
+
+    def _is_timing_due(self, state: RunState, costs: StepCosts, *, is_slower: bool) -> bool:
+        times = state.use.times
+        if self._data.division != SLICES:
+            return False
+        if costs.alone:
+            is_rare = self._step > _TIMING_GROWTH * times.timed_at
+            has_newcomer = any(one.machine not in times.whole for one in self._active)
+            return self._step - times.timed_at > _FRESH_STEPS and (is_slower or is_rare or has_newcomer)
+        steps_left = self._count_steps_left(state)
+        exchange = costs.turns * costs.all_reduce[EXACT]
+        if steps_left < _LEAST_STEPS_FOR_TIMING:
+            return trade_offs.is_worth_timing(exchange, steps_left) and exchange > self._active[0].report.step_seconds
+        shared = min(times.shared, default=self._active[0].report.step_seconds + exchange)
+        return trade_offs.is_worth_timing(shared, steps_left)
+
+    def _can_stop_others(self, state: RunState) -> bool:
+        """A script that is catching up first gets its chance, unless several share the steps without it."""
+        if (obstacle := state.all_reduce.obstacle) is not None and obstacle.cause is not Cause.SLOW_LINK:
+            return False
+        settled = (ReplicaState.ACTIVE, ReplicaState.SPARE)
+        running = [status for status in self._statuses if status.state != "failed"]
+        return len(self._active) > 1 or all(state.of(status.machine).state in settled for status in running)
+
+    def _find_fastest(self, state: RunState) -> int:
+        """Prefer the leader, which has the files. A script that has replayed more than that one may lack its past."""
+        whole = state.use.times.whole
+        machines = [one.machine for one in self._active]
+        leader = min(machines, key=lambda machine: (machine != state.leader, state.of(machine).admitted_at, machine))
+        rivals = [m for m in machines if m in whole and state.of(m).admitted_at <= state.of(leader).admitted_at]
+        fastest = min(rivals, key=whole.__getitem__, default=leader)
+        return fastest if leader in whole and trade_offs.is_clear_gain(whole[leader], whole[fastest]) else leader
+
+
+def _update(state: RunState, **changes: Any) -> RunState:
+    return apply(state, events.UseUpdated(replace(state.use, **changes)))

@@ -1,0 +1,68 @@
+"""Measures what a step takes on one machine, and what it takes while it is shared."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from stretto.hooks.shared.recipes import BATCHES
+from stretto.joined.protocol.machine_use import StepTimes, Window
+from stretto.joined.protocol.run_state import RunState
+from stretto.joined.protocol.status import Participant, Report
+from stretto.joined.protocol.trade_offs import count_steps_in_epoch
+
+WINDOWS: Final = 2
+"""The quickest of so many tells the time of a shared step. Another one may have waited for a lost machine."""
+_LEAST_STEPS: Final = 8
+
+
+def measure(state: RunState, active: Sequence[Participant]) -> StepTimes:
+    """Return the times after a round of these scripts."""
+    step = active[0].global_step
+    times = replace(state.use.times, epoch_end=step + count_steps_in_epoch(active[0].report.data))
+    if whole := {one.machine: seconds for one in active if (seconds := _time_whole_step(one.report))}:
+        times = replace(times, whole=whole, timed_at=step)
+    if not state.use.exchanges:
+        return replace(times, shared=(), window=Window(), lost=0.0)
+    if any(assignment.is_whole for assignment in state.sharing.assignments[-1:]):
+        return replace(times, window=replace(times.window, steps=0))
+    return _time_shared_steps(state, times, active)
+
+
+def time_alone(times: StepTimes, active: Sequence[Participant]) -> float:
+    """Return the seconds of a step on the fastest machine, with the evaluations that others spare it; 0 if unknown."""
+    efforts = {one.machine: one.report.effort for one in active if one.machine in times.whole}
+    return min((times.whole[machine] + x.spared / max(1, x.steps) for machine, x in efforts.items()), default=0.0)
+
+
+def _time_whole_step(report: Report) -> float:
+    """A slice may take almost as long as its batch, but micro-batches add up."""
+    if report.work is not None and report.work.fraction == 1:
+        return report.work.seconds
+    if report.whole_seconds or report.parts is None or report.data.division != BATCHES:
+        return report.whole_seconds
+    return max(0.0, report.parts.divided + report.parts.repeated - report.overhead.step)
+
+
+def _time_shared_steps(state: RunState, times: StepTimes, active: Sequence[Participant]) -> StepTimes:
+    report = min(active, key=lambda one: one.machine).report
+    own = state.all_reduce
+    conditions = (own.bits if own.until is None else 0, *sorted(one.machine for one in active))
+    begun = times.window
+    now = Window(conditions, report.effort.steps, report.effort.waiting)
+    if begun.conditions != conditions or begun.steps > now.steps:
+        return replace(times, window=now, shared=())
+    if not begun.steps:
+        return replace(times, window=now)
+    steps = now.steps - begun.steps
+    if report.work is None or steps < max(_LEAST_STEPS, 0 if own.until is None else state.cadence.interval):
+        return times
+    seconds = report.work.seconds + (now.waiting - begun.waiting) / steps
+    times = replace(times, window=now, shared=(*times.shared, seconds)[-WINDOWS:])
+    if not (alone := time_alone(times, active)):
+        return times
+    computing = max(one.report.work.seconds for one in active if one.report.work) / alone
+    lost = max(0.0, times.lost + steps * (seconds - alone))
+    return replace(times, computing=computing, workers=len(active), lost=lost)

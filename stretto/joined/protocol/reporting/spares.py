@@ -1,0 +1,34 @@
+"""Says why one machine trains alone, and what would make the others useful."""
+
+from __future__ import annotations
+
+from stretto.hooks.messages.data import DataState
+from stretto.joined.protocol.machine_use import Comparison
+from stretto.joined.protocol.trade_offs import may_divide_epochs
+
+
+def describe_choice(name: str, step: int, comparison: Comparison) -> str:
+    """Return the line for a machine that trains alone after this step."""
+    line = f"from step {step + 1:,} on, machine {name} trains alone"
+    if comparison.machines == 1:
+        return f"{line}. After a crash, its script continues from the last save"
+    others = "The other machine is a spare" if comparison.machines == 2 else "The others are spares"
+    return f"{line}: a step takes {_spell(comparison.alone)} there, and {_spell(comparison.shared)} if shared. {others}"
+
+
+def describe_call(comparison: Comparison) -> str:
+    line = "the spares start their scripts, to share the steps"
+    if not comparison.alone:
+        return line
+    return f"{line}, which may then take {_spell(comparison.shared)} instead of {_spell(comparison.alone)}"
+
+
+def advise_sharing(data: DataState, machines: int) -> str:
+    advice = "Sharing would need more samples in a step, or a faster network"
+    if may_divide_epochs(data, machines):
+        return f"{advice}; --divide epochs sends far less, but trains another model"
+    return advice
+
+
+def _spell(seconds: float) -> str:
+    return f"{1000 * seconds:.0f} ms" if seconds < 1 else f"{seconds:.1f} s"

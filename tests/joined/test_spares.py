@@ -1,0 +1,232 @@
+"""The default lets one machine train alone, and a spare carries on after it. This file is also the script.
+
+The clock decides nothing here: each test says which choice is the faster one.
+"""
+
+import ast
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+
+import pytest
+import torch
+from support import forked
+from test_joined_runs import join as join
+from test_parked_weights import large_model as large_model
+from torch import nn
+from torch.utils.data import DataLoader
+
+from stretto.joined.machine.disk import ThisDisk
+from stretto.joined.protocol import trade_offs
+from stretto.joined.protocol.divisions.machine_count import MachineCount
+
+pytestmark = [pytest.mark.network, pytest.mark.slow]
+ALONE = "machine 0 trains alone"
+STEPS = 120
+
+
+def wait_for(name):
+    deadline = time.monotonic() + 60
+    while not Path(name).exists():
+        assert time.monotonic() < deadline, f"{name} has not come"
+        time.sleep(0.02)
+
+
+def disturb(step, fault, machine):
+    if step == 95 and fault and machine != "alone" and not Path("disturbed").exists():
+        if fault == "bug" or (fault == "broken" and machine == "0"):
+            raise RuntimeError("it fails each time")
+        os.mkfifo("disturbed")  # (no hook follows that)
+        if fault == "machine":
+            wait_for("copied")
+            os.kill(os.getppid(), signal.SIGKILL)
+        if fault in ("machine", "script"):
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
+class Model(nn.Sequential):
+    def forward(self, x):
+        return {"loss": (super().forward(x) - x).square().mean()}
+
+
+def plain(model, data, on_step, accumulate=1, workers=0):
+    """Two epochs of 60 steps."""
+    optimizer = torch.optim.Adam(model.parameters(), 0.003)
+    loader = DataLoader(data, 32 // accumulate, shuffle=True, num_workers=workers)
+    losses = []
+    for _ in range(2):
+        for x in loader:
+            loss = model(x)["loss"]
+            loss.backward()
+            losses.append(loss.item() * len(x))
+            if not len(losses) % accumulate:
+                optimizer.step()
+                optimizer.zero_grad()
+                on_step(len(losses) // accumulate)
+    return losses
+
+
+def trainer(model, data, on_step, accumulate=1):
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+
+    class Steps(TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            on_step(state.global_step)
+
+    arguments = TrainingArguments(
+        per_device_train_batch_size=32 // accumulate,
+        gradient_accumulation_steps=accumulate,
+        num_train_epochs=2,
+        learning_rate=0.003,
+        save_strategy="no",
+        use_cpu=True,
+        disable_tqdm=True,
+    )
+    Trainer(model, arguments, train_dataset=[{"x": x} for x in data], callbacks=[Steps()]).train()
+
+
+def lightning(model, data, on_step, accumulate=1):
+    from lightning import LightningModule, Trainer
+
+    class Task(LightningModule):
+        def training_step(self, x):
+            return self.model(x)["loss"]
+
+        def on_train_batch_end(self, *_):
+            on_step(self.global_step)
+
+        def configure_optimizers(self):
+            return torch.optim.Adam(self.parameters(), 0.003)
+
+    (task := Task()).model = model
+    quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
+    fit = Trainer(max_epochs=2, accelerator="cpu", accumulate_grad_batches=accumulate, **quiet).fit
+    fit(task, DataLoader(data, 32 // accumulate, shuffle=True))
+
+
+def train(loop, machine, *, is_random=False, fault="", awaits_spare=False, noise=0.0, **arguments):
+    def on_step(step):
+        disturb(step, fault, machine)
+        if awaits_spare and machine == "0" and Path("called").exists() and not Path("admitted").exists():
+            time.sleep(0.3)
+
+    torch.manual_seed(0)
+    middle = [nn.BatchNorm1d(8), nn.Dropout(0.2)] if is_random else []
+    model = Model(nn.Linear(8, 8), *middle, nn.Tanh(), nn.Linear(8, 8))
+    if noise and machine == "1":
+        model[0].weight.register_hook(lambda gradient: gradient + noise)
+    losses = globals()[loop](model, torch.randn(1920, 8), on_step, **arguments)
+    torch.save({"weights": model.state_dict(), "losses": losses}, f"{machine}.pt")
+
+
+@pytest.fixture(autouse=True)
+def choose(monkeypatch):
+    """Return a function that says from which step on one machine is faster, and from which one on sharing is."""
+    plan = {"alone": 0, "shared": STEPS, "step": 0}
+
+    def review(self, state, original=MachineCount.review):
+        plan["step"] = self._step
+        if state.use.calls:
+            Path("called" if state.use.trainer is not None else "admitted").touch()
+        return original(self, state)
+
+    def on_copy(self, *copy, original=ThisDisk._on_copy):
+        original(self, *copy)
+        Path("copied").touch()
+
+    monkeypatch.delenv("_STRETTO_KEEP_MACHINES")
+    monkeypatch.setattr(MachineCount, "review", review)
+    monkeypatch.setattr(ThisDisk, "_on_copy", on_copy)
+    monkeypatch.setattr(trade_offs, "is_worth_timing", lambda *_: True)
+    monkeypatch.setattr(trade_offs, "is_clear_gain", lambda *_: False)
+    monkeypatch.setattr(trade_offs, "prefers_one_machine", lambda *_: plan["alone"] <= plan["step"] < plan["shared"])
+    monkeypatch.setattr(trade_offs, "is_worth_calling_spares", lambda *_: STEPS > plan["step"] >= plan["shared"])
+    monkeypatch.setattr("stretto.joined.protocol.divisions.machine_count._PAUSE_SECONDS", 0.0)
+    monkeypatch.setattr("stretto.joined.protocol.sync.all_reduce._MAX_STEPS_ALONE", 9)
+    return plan.update
+
+
+@pytest.fixture
+def slow_link(monkeypatch):
+    monkeypatch.setattr("stretto.joined.protocol.sync.choosing.prefers_apart", lambda *_: True)
+
+
+def compare(join, loop, *options, result=0, machines=2, **arguments):
+    """A script with batch norm and dropout must get its own bits and losses. Any other may differ by float error."""
+    words = [sys.executable, __file__, loop, "alone", *(f"{name}={value!r}" for name, value in arguments.items())]
+    assert forked.ForkedPopen(words).wait() == 0
+    ended = join(loop, *options, machines=machines, file=__file__, shows_all=False, **arguments)
+    assert ended.code == 0 and f"after {STEPS} steps" in ended.said and "It matches" in ended.said
+    if arguments.get("is_random"):
+        torch.testing.assert_close(ended.saved(result), ended.saved("alone"), rtol=0, atol=0)
+    torch.testing.assert_close(ended.saved(result)["weights"], ended.saved("alone")["weights"], rtol=0, atol=1e-5)
+    return ended
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_a_choice_before_the_first_slice_keeps_the_scripts_bits_and_losses(join, workers):
+    said = compare(join, "plain", is_random=True, workers=workers).said
+    assert ALONE in said and "slice" not in said and not Path("1.pt").exists()
+
+
+@pytest.mark.parametrize("accumulate", [1, 2])
+def test_on_a_slow_link_no_gradient_travels_before_the_choice(join, slow_link, large_model, monkeypatch, accumulate):
+    monkeypatch.delattr("stretto.joined.protocol.sync.reducer.GradientReducer._reduce")
+    monkeypatch.delattr("stretto.joined.machine.model.Model.exchange")
+    assert ALONE in compare(join, "plain", is_random=True, accumulate=accumulate, machines=3).said
+
+
+@pytest.mark.parametrize(("accumulate", "noise"), [(1, 0.0), (2, 1e-9)])
+def test_machines_that_have_begun_apart_can_share_their_steps(join, slow_link, choose, accumulate, noise):
+    choose(alone=STEPS)
+    ended = compare(join, "plain", accumulate=accumulate, noise=noise)
+    assert ended.has_one_model() and ALONE not in ended.said and "2 machines" in ended.said
+
+
+@pytest.mark.parametrize(("fault", "result"), [("script", 0), ("machine", 1), ("broken", 1)])
+def test_the_run_survives_its_only_trainer_with_the_scripts_bits(join, fault, result):
+    said = compare(join, "plain", is_random=True, fault=fault, result=result).said
+    assert ("machine 1 continues from the last copy" in said) == (result == 1)
+
+
+def test_an_error_of_the_script_is_tried_on_only_one_spare(join):
+    ended = join("plain", machines=3, file=__file__, fault="bug")
+    assert ended.code == 1 and ended.said.count("continues from the last copy") == 1
+
+
+LOOPS = [
+    ("plain", {}),
+    ("trainer", {"accumulate": 2}),
+    ("plain", {"accumulate": 2}),
+    ("plain", {"workers": 2}),
+    ("trainer", {}),
+    ("lightning", {}),
+    ("lightning", {"accumulate": 2}),
+]
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize(("loop", "arguments"), LOOPS, ids=str)
+def test_a_spare_continues_a_run_that_has_shared_its_first_steps(join, choose, loop, arguments):
+    choose(alone=30)
+    assert ALONE in compare(join, loop, fault="machine", result=1, **arguments).said
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(("loop", "arguments"), LOOPS, ids=str)
+def test_the_spares_come_back_when_sharing_gets_faster(join, choose, large_model, loop, arguments):
+    choose(shared=25)
+    ended = compare(join, loop, awaits_spare=True, **arguments)
+    assert ALONE in ended.said and "machine 1 has caught up" in ended.said and ended.has_one_model()
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("option", ["--share=1,1", "--divide=steps", "--strategy=allreduce"])
+def test_an_option_keeps_all_machines(join, option):
+    assert compare(join, "plain", option).has_one_model()
+
+
+if __name__ == "__main__":
+    train(*sys.argv[1:3], **{name: ast.literal_eval(text) for name, text in (x.split("=", 1) for x in sys.argv[3:])})
