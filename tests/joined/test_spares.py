@@ -109,8 +109,11 @@ def lightning(model, data, on_step, accumulate=1):
 def train(loop, machine, *, is_random=False, fault="", awaits_spare=False, noise=0.0, **arguments):
     def on_step(step):
         disturb(step, fault, machine)
-        if awaits_spare and machine == "0" and Path("called").exists() and not Path("admitted").exists():
-            time.sleep(0.3)
+        if awaits_spare and machine == "1" and Path("called").exists():
+            Path("restarted").touch()
+        elif awaits_spare and machine == "0" and step > 52 and not Path("admitted").exists():
+            wait_for("restarted")
+            time.sleep(0.1)  # (a replay is quicker than that)
 
     torch.manual_seed(0)
     middle = [nn.BatchNorm1d(8), nn.Dropout(0.2)] if is_random else []
@@ -214,10 +217,11 @@ def test_a_spare_continues_a_run_that_has_shared_its_first_steps(join, choose, l
     assert ALONE in compare(join, loop, fault="machine", result=1, **arguments).said
 
 
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize(("loop", "arguments"), LOOPS, ids=str)
+@pytest.mark.parametrize(
+    ("loop", "arguments"), [LOOPS[0], *(pytest.param(*one, marks=pytest.mark.proof) for one in LOOPS[1:])], ids=str
+)
 def test_the_spares_come_back_when_sharing_gets_faster(join, choose, large_model, loop, arguments):
-    choose(shared=25)
+    choose(shared=20)
     ended = compare(join, loop, awaits_spare=True, **arguments)
     assert ALONE in ended.said and "machine 1 has caught up" in ended.said and ended.has_one_model()
 
@@ -229,4 +233,8 @@ def test_an_option_keeps_all_machines(join, option):
 
 
 if __name__ == "__main__":
+    if sys.argv[2] != "alone":
+        from stretto.hooks.install import install
+
+        install()  # (a fork runs no sitecustomize)
     train(*sys.argv[1:3], **{name: ast.literal_eval(text) for name, text in (x.split("=", 1) for x in sys.argv[3:])})
