@@ -14,11 +14,13 @@ from stretto.joined.forecast.text import list_caveats, make_table
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.status import Report
 from stretto.joined.protocol.sync import choosing
+from stretto.joined.protocol.sync.step_costs import StepCosts
 
 SLOW = AssumedLink("slow", 12.5e6, 0.02)
 GIGABIT = AssumedLink("gigabit", 125e6, 0.002)
 PLAIN = {"framework": "", "micro_batches": 1, "steps": 0}
 SLICED = PLAIN | {"is_mean": True, "slices": 8}
+QUICK = SLICED | {"millions": 20, "seconds": 0.1}
 
 
 def profile(millions=1, seconds=8.0, repeated=0.0, spread=0.0, turns=1, has_loader=True, options=None, **recipe):
@@ -54,12 +56,11 @@ def rows_of(script, link=GIGABIT):
     [
         ({}, "batches batches batches"),
         ({"micro_batches": 2}, "batches batches batches"),
-        ({"micro_batches": 2, "steps": 16_000}, "batches epochs epochs"),
+        ({"micro_batches": 2, "steps": 16_000}, "batches batches batches"),
         ({"micro_batches": 2, "last_step": 1600}, "batches batches batches"),
         ({"micro_batches": 2, "is_mean": True, "slices": 2}, "batches slices slices"),
         ({"micro_batches": 4, "generates": True}, "batches batches batches"),
         (SLICED, "slices slices slices"),
-        (SLICED | {"millions": 20, "seconds": 0.1}, "epochs epochs epochs"),
         (PLAIN | {"micro_batches": 8, "has_loader": False}, "batches batches batches"),
         (PLAIN, "epochs epochs epochs"),
         (PLAIN | {"has_loader": False}, "nothing nothing nothing"),
@@ -95,7 +96,8 @@ def test_larger_gradients_are_rounded_and_then_give_way_to_local_steps():
 
 
 def test_a_short_training_keeps_its_all_reduce():
-    assert [estimate(profile(16, seconds=2.0, steps=steps), 2, SLOW).bits for steps in (8, 64, 6400)] == [32, 4, None]
+    scripts = [profile(16, seconds=2.0, steps=steps, options={"divide": "steps"}) for steps in (8, 64, 6400)]
+    assert [estimate(script, 2, SLOW).bits for script in scripts] == [32, 4, None]
 
 
 def test_the_advice_names_an_all_reduce_that_gains_where_the_default_trains_another_model():
@@ -107,8 +109,8 @@ def test_the_advice_names_an_all_reduce_that_gains_where_the_default_trains_anot
 
 def test_a_forecast_follows_the_rules_of_a_run(monkeypatch):
     monkeypatch.setitem(choosing._TOLERATED, 4, 5.0)
-    assert estimate(profile(100), 2, SLOW).bits == 4
-    assert estimate(profile(10, turns=4), 2, SLOW).bits == 8
+    assert estimate(profile(60), 2, SLOW).bits == 4
+    assert estimate(profile(5, turns=4), 2, SLOW).bits == 8
 
 
 def test_a_named_all_reduce_stays_exact_whatever_it_costs():
@@ -144,16 +146,36 @@ def test_the_speedup_of_slices_is_only_a_bound():
     assert "a smaller batch" in "".join(list_caveats(script, rows_of(script)))
 
 
-@pytest.mark.parametrize(("repeated", "options"), [(0.0, ()), (4.1, ("--divide", "steps"))])
-def test_the_advice_names_shared_steps_only_if_a_run_of_unknown_length_would_leave_them(repeated, options):
-    script = profile(**SLICED, repeated=repeated, options={"last_step": 500})
-    assert recommend(script, rows_of(script), GIGABIT).options == options
+def test_one_machine_trains_where_sharing_is_slower():
+    script = profile(**QUICK, batch_size=128)
+    rows = rows_of(script)
+    assert {(row.trains_alone, row.speedup, row.model, row.seconds) for row in rows} == {(True, 1.0, "same", 80.0)}
+    assert rows[0].shared_speedup < 1 and "one machine trains  same       1.0" in "".join(make_table(rows))
+    caveats = "".join(list_caveats(script, rows))
+    assert "spares" in caveats and "local steps" not in caveats and "batch norm" not in caveats
 
 
-def test_the_advice_saves_a_restart_with_divided_epochs():
-    script = profile(**SLICED, repeated=7.5)
+@pytest.mark.parametrize(
+    "options",
+    [{"divide": "steps"}, {"divide": "epochs"}, {"divide": "steps", "strategy": "allreduce"}, {"last_step": 5}],
+    ids=str,
+)
+def test_a_named_choice_or_a_loss_of_seconds_keeps_all_machines(options):
+    assert not estimate(profile(**QUICK, options=options), 2, GIGABIT).trains_alone
+
+
+def test_local_steps_need_the_consent_of_the_costs_of_a_run(monkeypatch):
+    assert estimate(profile(200), 2, SLOW).has_local_steps
+    monkeypatch.setattr(StepCosts, "allows_local_steps", False)
+    assert estimate(profile(200), 2, SLOW).trains_alone and estimate(profile(60), 2, SLOW).bits == 4
+
+
+@pytest.mark.parametrize("last_step", [None, 5000])
+def test_the_advice_for_spares_names_divided_epochs_only_if_they_gain(last_step):
+    script = profile(**QUICK, options={"last_step": last_step})
     advice = recommend(script, rows_of(script), GIGABIT)
-    assert advice.options == ("--divide", "epochs") and "much slower" in advice.text
+    assert not advice.machines and "a faster network" in advice.text
+    assert ("--divide epochs, 2 machines would be about 1." in advice.text) == (last_step is None)
 
 
 def test_slices_of_batch_norm_are_not_called_the_same_model():

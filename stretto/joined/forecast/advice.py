@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from stretto.hooks.settings import ALLREDUCE_BY_BITS
 from stretto.joined.forecast.estimates import AssumedLink, RunEstimate, estimate
 from stretto.joined.forecast.profile import ScriptProfile
+from stretto.joined.protocol import trade_offs
 
 _WORTH_RENTING: Final = 1.3
 _EFFICIENT: Final = 0.6
@@ -56,17 +57,17 @@ def recommend(profile: ScriptProfile, rows: Sequence[RunEstimate], link: Assumed
     """
     if not profile.step_seconds:
         return Recommendation("No step was timed, since the first one ends an epoch. Plan with more data, or run:")
-    if 0 < profile.steps_left * profile.step_seconds < 2 * _LEAST_SAVING:
+    if profile.steps_left and profile.seconds < 2 * _LEAST_SAVING:
         return Recommendation("Stay on one machine, since the training is too short to make up for starting others:")
     if best := _find_best([row for row in rows if row.model != "differs"]):
-        return Recommendation(_describe(profile, best), best.machines, _find_options(profile, best, link))
+        return Recommendation(_describe(profile, best), best.machines)
     if named := _name_all_reduce(profile, rows, link):
         return named
     best = _find_best([row for row in rows if row.bits or row.machines <= _MOST_WITH_LOCAL_STEPS])
     stay = f"Stay on one machine, since more would gain little or nothing on a link of {link.name}:"
     accumulation = _find_accumulation(profile, (best or rows[0]).machines, link)
     if best is None:
-        return Recommendation("\n".join(filter(None, (accumulation, stay))))
+        return Recommendation("\n".join(filter(None, (accumulation or _find_remedy(profile, rows[0], link), stay))))
     restart = _explain_restart(profile, best)
     text = "\n".join(filter(None, (accumulation, restart, _describe(profile, best))))
     return Recommendation(text, best.machines, ("--divide", "epochs") if restart else ())
@@ -76,14 +77,22 @@ def _explain_restart(profile: ScriptProfile, row: RunEstimate) -> str:
     """Return why the default would start the scripts again with divided epochs; empty if it would not."""
     begins_with_epochs = profile.timed_division.has_shards and profile.whole is None
     has_shards = not (row.is_refused or row.divides_nothing) and profile.division_named(row.division).has_shards
-    if profile.options.divide != "auto" or not has_shards or begins_with_epochs:
+    if not profile.is_default or not has_shards or begins_with_epochs:
         return ""
-    if profile.division_on(row.machines).has_shards:
-        return f"{row.machines} machines cannot share these steps, so --divide epochs saves a restart."
-    return (
-        "Shared steps would be much slower than divided epochs, so --divide epochs saves a restart. "
-        "--strategy allreduce would keep your model."
-    )
+    return f"{row.machines} machines cannot share these steps, so --divide epochs saves a restart."
+
+
+def _find_remedy(profile: ScriptProfile, row: RunEstimate, link: AssumedLink) -> str:
+    """Return what would make the spares of this row useful; empty if it has none."""
+    if not row.trains_alone:
+        return ""
+    remedy = "Sharing would need more samples in a step, or a faster network"
+    if trade_offs.may_divide_epochs(profile.last.data, row.machines):
+        divided = estimate(profile.with_divided_epochs(), row.machines, link)
+        if _find_best([divided]):
+            speedup = _describe_speedup(divided)
+            remedy += f"; with --divide epochs, {row.machines} machines would be {speedup}, but train another model"
+    return f"{remedy}."
 
 
 def _find_best(rows: Sequence[RunEstimate]) -> RunEstimate | None:
@@ -92,16 +101,6 @@ def _find_best(rows: Sequence[RunEstimate]) -> RunEstimate | None:
     gaining = [row for row in gaining if not row.is_upper_bound] or gaining
     efficient = [row for row in gaining if (row.speedup or 0) >= _EFFICIENT * row.machines]
     return next(iter(efficient[-1:] or gaining), None)
-
-
-def _find_options(profile: ScriptProfile, row: RunEstimate, link: AssumedLink) -> tuple[str, ...]:
-    """A run may not know the length that the forecast knows, and would then change from slices to divided epochs."""
-    data = profile.last.data
-    data = dataclasses.replace(data, recipe=dataclasses.replace(data.recipe, steps=0, last_step=None))
-    options = dataclasses.replace(profile.options, last_step=None)
-    endless = dataclasses.replace(profile, options=options, last=replace(profile.last, data=data))
-    may_change = estimate(endless, row.machines, link).division != row.division
-    return ("--divide", "steps") if may_change and profile.division_named(row.division).shrinks_batches else ()
 
 
 def _name_all_reduce(profile: ScriptProfile, rows: Sequence[RunEstimate], link: AssumedLink) -> Recommendation | None:

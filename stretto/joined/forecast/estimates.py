@@ -20,6 +20,7 @@ from stretto.joined.protocol.run_state import MIN_INTERVAL
 from stretto.joined.protocol.sharing import Timing
 from stretto.joined.protocol.sync import cadence, choosing
 from stretto.joined.protocol.sync.choosing import LEAST_BITS, LOCAL_STEPS, AllReduceCosts
+from stretto.joined.protocol.sync.step_costs import COPY_SECONDS, StepCosts
 
 _Model: TypeAlias = Literal["same", "rounded", "may differ", "differs"]
 NOTHING: Final = "nothing"
@@ -31,12 +32,10 @@ _MAX_RATE: Final = 400e6
 """The bytes that one core encrypts, sends and sums in a second."""
 _UPDATE_BYTES: Final = 0.53
 """For each weight, in an exchange of local steps."""
-_COPY_SECONDS: Final = 2.5e-9
-"""For each weight, to write it and to read it back."""
 _USUAL_LENGTH: Final = 2000
 """Intervals may grow with the steps of a training. One of unknown length is taken to have so many."""
 _LONG_TRAINING: Final = 100_000
-"""Whether another model saves enough time is judged by so many steps, if the length is unknown."""
+"""Whether a choice saves enough time is judged by so many steps, if the length is unknown."""
 _PROCESS_BYTES: Final = 500_000_000
 # The probe of the link and the first round, in seconds and in delays
 _START_SECONDS: Final = 2.0
@@ -55,21 +54,25 @@ class RunEstimate(Struct, frozen=True, kw_only=True):
     """One row of the forecast. Its numbers are None if no step was timed, or the run would be refused.
 
     Attributes:
-        bits: of the gradients; None with local steps.
+        trains_alone: whether one machine would train, since the ``division`` is slower. The others are spares.
+        bits: of the gradients; None without an all-reduce.
         interval: the steps between two exchanges.
         model: beside that of the script alone.
+        shared_speedup: if one machine trains, what all would reach.
         is_upper_bound: whether the speedup assumes that a smaller batch is quicker in proportion.
-        traffic: the bytes that all machines send.
+        traffic: the bytes that all machines send; None if they only send copies to spares.
         memory: the bytes of RAM that Stretto adds on each.
     """
 
     network: str
     machines: int
     division: str
+    trains_alone: bool = False
     bits: int | None = None
     interval: int | None = None
     model: _Model | None = None
     speedup: float | None = None
+    shared_speedup: float | None = None
     is_upper_bound: bool = False
     seconds: float | None = None
     traffic: int | None = None
@@ -84,15 +87,25 @@ class RunEstimate(Struct, frozen=True, kw_only=True):
         return self.model in ("same", "rounded")
 
     @property
+    def has_local_steps(self) -> bool:
+        return self.interval is not None and self.bits is None
+
+    @property
     def divides_nothing(self) -> bool:
         return self.division == NOTHING
 
 
 class _Outcome(NamedTuple):
-    """The time and the traffic of a training. ``nbytes`` is the size of all that the machines sum."""
+    """The time and the traffic of a training's steps.
+
+    Attributes:
+        step: the seconds of one, once the choices have settled.
+        nbytes: the size of all that the machines sum.
+    """
 
     bits: int | None
     interval: int
+    step: float
     seconds: float
     nbytes: float
 
@@ -103,18 +116,33 @@ def estimate(profile: ScriptProfile, machines: int, link: AssumedLink) -> RunEst
     if division == REFUSED or not profile.step_seconds:
         return RunEstimate(network=link.name, machines=machines, division=division)
     outcome = run.train()
-    return RunEstimate(
+    row = RunEstimate(
         network=link.name,
         machines=machines,
         division=division,
         bits=outcome.bits,
         interval=outcome.interval,
         model=_judge_model(profile, division, outcome.bits),
-        speedup=profile.steps * profile.step_seconds / outcome.seconds,
+        speedup=profile.seconds / outcome.seconds,
         is_upper_bound=run.division.shrinks_batches or profile.last.data.recipe.generates,
         seconds=outcome.seconds,
         traffic=round(2 * (machines - 1) * outcome.nbytes),
         memory=_PROCESS_BYTES + count_memory(profile.slots, has_local_steps=outcome.bits is None),
+    )
+    return _leave_to_one_machine(profile, row) if run.prefers_one_machine(outcome) else row
+
+
+def _leave_to_one_machine(profile: ScriptProfile, shared: RunEstimate) -> RunEstimate:
+    return RunEstimate(
+        network=shared.network,
+        machines=shared.machines,
+        division=shared.division,
+        trains_alone=True,
+        model="same",
+        speedup=1.0,
+        shared_speedup=shared.speedup,
+        seconds=profile.seconds,
+        memory=shared.memory,
     )
 
 
@@ -174,17 +202,38 @@ class _AssumedRun:
 
     def train(self) -> _Outcome:
         profile = self._profile
-        gradients = profile.gradients
-        if not self.division.allows_all_reduce or gradients is None or profile.last.hides_gradients:
-            outcome = self._make_local_steps(profile.steps)
-        else:
-            outcome = self._share_steps(dataclasses.replace(gradients, turns=self._count_turns(gradients)))
+        gradients = self._find_gradients()
+        outcome = self._make_local_steps(profile.steps) if gradients is None else self._share_steps(gradients)
         start = _START_SECONDS + _START_DELAYS * self._delay if profile.steps_left else 0.0
         return outcome._replace(seconds=outcome.seconds + start)
 
-    def time_rounded_step(self, gradients: GradientProfile) -> float:
-        all_reduces = self._count_turns(gradients) * self._time_all_reduce(gradients, LEAST_BITS)
-        return self._compute_step(is_synchronous=True) + all_reduces
+    def prefers_one_machine(self, shared: _Outcome) -> bool:
+        """A run asks that of its predicted step, and later of the measured one."""
+        if not self._profile.is_default or (gradients := self._find_gradients()) is None:
+            return False
+        costs = self._find_costs(gradients)
+        return trade_offs.prefers_one_machine(costs.alone, max(costs.shared, shared.step), costs.steps_left)
+
+    def _find_costs(self, gradients: GradientProfile) -> StepCosts:
+        profile = self._profile
+        return StepCosts(
+            alone=profile.step_seconds,
+            computing=self._compute_step(is_synchronous=True),
+            all_reduce={bits: self._time_all_reduce(gradients, bits) for bits in gradients.sizes},
+            turns=gradients.turns,
+            weights=count_weights(profile.slots),
+            delay=self._delay,
+            steps_made=(profile.steps_left or _USUAL_LENGTH) // 2,
+            steps_left=profile.steps_left or _LONG_TRAINING,
+            keeps_all_reduce=trade_offs.may_divide_epochs(profile.last.data, self._machines),
+        )
+
+    def _find_gradients(self) -> GradientProfile | None:
+        """Return None if the machines cannot all-reduce them."""
+        gradients = self._profile.gradients
+        if not self.division.allows_all_reduce or gradients is None or self._profile.last.hides_gradients:
+            return None
+        return dataclasses.replace(gradients, turns=self._count_turns(gradients))
 
     def _count_turns(self, gradients: GradientProfile) -> int:
         """A plain loop with too few micro-batches for these machines all-reduces the slices of each."""
@@ -219,16 +268,16 @@ class _AssumedRun:
         step = gradients.turns * (computing + fmean(self._time_all_reduce(gradients, bits) for bits in used))
         step += self._round_delays / MIN_INTERVAL
         nbytes = gradients.turns * fmean(gradients.allowed_sizes[bits] for bits in used)
-        return _Outcome(used[-1], 1, steps * step, steps * nbytes)
+        return _Outcome(used[-1], 1, step, steps * step, steps * nbytes)
 
     def _choose_bits(self, gradients: GradientProfile, computing: float) -> list[int]:
         """Return the bits of each all-reduce until the choice settles. The last item holds for all later steps."""
         sizes = gradients.allowed_sizes
         costs = AllReduceCosts.on_link(sizes, self._rate, self._delay)
-        left = gradients.turns * (self._profile.steps_left or _LONG_TRAINING)
-        if choosing.is_hopeless(costs, computing) and trade_offs.is_worth_another_model(
-            costs.seconds(LEAST_BITS), left
-        ):
+        step = self._find_costs(gradients)
+        left = step.turns * step.steps_left
+        least = LOCAL_STEPS if step.allows_local_steps or not self._profile.is_default else LEAST_BITS
+        if least == LOCAL_STEPS and self._skips_all_reduce(step, costs):
             return [LOCAL_STEPS]
         bits = choosing.limit_to_worthwhile(EXACT, choosing.choose_first(costs), costs, left)
         chosen = [bits]
@@ -236,7 +285,7 @@ class _AssumedRun:
         while bits != LOCAL_STEPS and count < KEPT_TIMINGS:
             count += 1
             timing = Timing(self._time_all_reduce(gradients, bits), {0: computing}, self._hide(gradients))
-            reviewed = choosing.review([timing] * count, bits, sizes, self._delay)
+            reviewed = max(least, choosing.review([timing] * count, bits, sizes, self._delay))
             if reviewed < bits:
                 reviewed = choosing.limit_to_worthwhile(bits, reviewed, costs, left)
             if reviewed != bits and reviewed in chosen:
@@ -246,6 +295,14 @@ class _AssumedRun:
                 count = 0
             chosen.append(bits)
         return chosen
+
+    def _skips_all_reduce(self, step: StepCosts, link: AllReduceCosts) -> bool:
+        """Return whether local steps begin without a trial of the all-reduce."""
+        begins_apart = self._profile.is_default and choosing.prefers_apart(step.all_reduce, step.alone)
+        if begins_apart and step.shared < step.alone < step.with_all_reduce:
+            return True
+        is_worth_it = trade_offs.is_worth_another_model(link.seconds(LEAST_BITS), step.turns * step.steps_left)
+        return is_worth_it and choosing.is_hopeless(link, step.computing / step.turns)
 
     def _hide(self, gradients: GradientProfile) -> float:
         # The backward pass of a slice is shorter.
@@ -269,7 +326,7 @@ class _AssumedRun:
             exchange=nbytes / self._rate + cadence.guess_computing(profile.slots, step),
             delays=self._round_delays,
             sync_point=profile.last.overhead.sync_point,
-            copies=weights * _COPY_SECONDS,
+            copies=weights * COPY_SECONDS,
         )
         steps = steps_alone / self._shortening
         allows_short = self.division.allows_short_intervals and not profile.last.ignores_factor
@@ -277,4 +334,5 @@ class _AssumedRun:
         chosen = cadence.choose(costs, steps=round(length / 2), allows_short=allows_short)
         full_syncs = math.ceil(steps_alone / (profile.steps_per_epoch or steps_alone))
         seconds = steps * costs.of_step(chosen) + full_syncs * costs.of_round(1)
-        return _Outcome(None, chosen.interval, seconds, (steps / chosen.interval + full_syncs) * nbytes)
+        exchanges = steps / chosen.interval + full_syncs
+        return _Outcome(None, chosen.interval, costs.of_step(chosen), seconds, exchanges * nbytes)

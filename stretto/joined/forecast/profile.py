@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from stretto.hooks.messages.data import DataState
@@ -85,6 +85,14 @@ class ScriptProfile:
         return predict_division(self.options, machines, Participant(0, self.first_step, self.first))
 
     @property
+    def is_default(self) -> bool:
+        """Whether the run may choose. A named division or strategy keeps all machines."""
+        return self.options.divide == "auto" and self.options.strategy is None
+
+    def with_divided_epochs(self) -> ScriptProfile:
+        return replace(self, options=replace(self.options, divide="epochs"))
+
+    @property
     def has_batch_norm(self) -> bool:
         return self.last.data.recipe.slices_batch_norm or self.last.deviation == because(Cause.SLICED_BATCH_NORM)
 
@@ -121,3 +129,8 @@ class ScriptProfile:
     def steps(self) -> int:
         """The steps that the times of a forecast are for."""
         return self.steps_left or self.steps_per_epoch or _UNKNOWN_LENGTH
+
+    @property
+    def seconds(self) -> float:
+        """What these steps take alone."""
+        return self.steps * self.step_seconds

@@ -26,7 +26,7 @@ def describe_script(profile: ScriptProfile) -> str:
         span = f"its {'remaining ' * bool(profile.first_step)}{span}"
     elif profile.steps_per_epoch:
         span = "an epoch takes"
-    alone = format_duration(profile.steps * profile.step_seconds)
+    alone = format_duration(profile.seconds)
     return f"{text} A step takes {profile.step_seconds:.3g} s, so {span} {alone} alone."
 
 
@@ -47,18 +47,29 @@ def _list_cells(row: RunEstimate) -> tuple[str, ...]:
         return str(row.machines), row.division, *[""] * (len(_HEADERS) - 2)
     return (
         str(row.machines),
-        row.division,
-        f"{row.bits}-bit all-reduce" if row.bits else f"{row.interval} local steps",
+        "-" if row.trains_alone else row.division,
+        _name_exchange(row),
         row.model or "",
         f"{'< ' * row.is_upper_bound}{row.speedup:.1f}",
         format_duration(row.seconds),
-        format_bytes(row.traffic or 0),
+        "-" if row.traffic is None else format_bytes(row.traffic),
         f"+{(row.memory or 0) / 1e9:.1f} GB",
     )
 
 
+def _name_exchange(row: RunEstimate) -> str:
+    if row.trains_alone:
+        return "one machine trains"
+    return f"{row.bits}-bit all-reduce" if row.bits else f"{row.interval} local steps"
+
+
+def _explain_spares(rows: Sequence[RunEstimate]) -> Iterator[str]:
+    if speedups := [row.shared_speedup for row in rows if row.shared_speedup]:
+        yield f"Where one machine trains, the others are spares: sharing has a speedup of {max(speedups):.2f} at best."
+
+
 def _warn_of_local_steps(profile: ScriptProfile, rows: Sequence[RunEstimate]) -> Iterator[str]:
-    if local := [row for row in rows if row.seconds is not None and not row.bits]:
+    if local := [row for row in rows if row.has_local_steps]:
         can_share = any(profile.division_on(row.machines).allows_all_reduce for row in local)
         remedy = " --strategy allreduce avoids them." if can_share and profile.gradients else ""
         yield f"With local steps, a training may end worse, above all a short one at a tuned rate.{remedy}"
@@ -66,7 +77,9 @@ def _warn_of_local_steps(profile: ScriptProfile, rows: Sequence[RunEstimate]) ->
 
 def list_caveats(profile: ScriptProfile, rows: Sequence[RunEstimate]) -> Iterator[str]:
     yield "Not measured: the script's start, evaluation and saving. Machines are like this one, and reach each other."
-    divisions = [profile.division_named(row.division) for row in rows if not (row.is_refused or row.divides_nothing)]
+    yield from _explain_spares(rows)
+    dividing = [row for row in rows if not (row.is_refused or row.divides_nothing or row.trains_alone)]
+    divisions = [profile.division_named(row.division) for row in dividing]
     is_any_refused = any(row.is_refused for row in rows)
     recipe = profile.last.data.recipe
     if any(row.is_upper_bound for row in rows):
