@@ -23,6 +23,7 @@ from ...data.lazy_batches import LazyBatch
 from ...data.lazy_loading import Deferral
 from ...encoding import Message, decode, encode
 from ...intercept.patch import assigned, replaced
+from ...messages.leader import EVALUATING
 from ...shared.devices import wait_for
 from ...shared.parts import fingerprint
 from ..context import AdapterContext
@@ -171,7 +172,7 @@ class _Evaluation:
         self._turns += 1
         self._trainer.accelerator.state.wait_for_everyone()  # (the ranks must ask at about the same time)
         begun = time.monotonic()
-        place = f"evaluation {locate(self._context, self._trainer.state)}, turn {self._turns}"
+        place = f"{EVALUATING} {locate(self._context, self._trainer.state)}, turn {self._turns}"
         parts = self._context.rank.leader.gather(place, encode(turn).decode())
         self._waited = time.monotonic() - begun
         found = {machine: [*map(decode, texts)] for machine, texts in sorted(parts.items())}
