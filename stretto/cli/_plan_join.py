@@ -64,7 +64,9 @@ def plan_join(command: tuple[str, ...], network: str | None, json: str | None, *
     _output.console(json).print("\n".join(lines))
     ending = {"advice": advice.text, "command": line if advice.machines else None}
     result = {"step": profile.step_seconds or None, "steps": profile.steps, "is_length_known": profile.steps_left > 0}
-    _output.write_json(json, result | {"forecasts": rows, "caveats": caveats} | ending)
+    slices = [{"fraction": fraction, "step": seconds} for fraction, seconds in profile.slices.seconds.items()]
+    timed = {"slices": slices, "pause": profile.pause and profile.pause.seconds}
+    _output.write_json(json, result | timed | {"forecasts": rows, "caveats": caveats} | ending)
 
 
 def _read_link(name: str) -> AssumedLink:

@@ -93,6 +93,35 @@ def plain(interrupts=False):
         Path("model.pt").write_text("barely trained")
 
 
+def sliced(least="1", after_epoch=""):
+    """Prints the size of each batch, and fails on those with fewer than the ``least`` samples."""
+    model = Model(4, 4)
+    optimizer = torch.optim.SGD(model.parameters())
+    loader = DataLoader(samples(16 * 100), 16)
+    for _ in range(3):
+        for batch in loader:
+            print(f"a batch of {len(batch['x'])}.", flush=True)
+            assert len(batch["x"]) >= int(least)
+            optimizer.zero_grad()
+            model(**batch)["loss"].backward()
+            optimizer.step()
+        print("it evaluates", flush=True)
+        if after_epoch == "save":
+            torch.save(model.state_dict(), "model.pt")
+            print("it uploads", flush=True)
+
+
+def evaluating(saves):
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+
+    class Upload(TrainerCallback):
+        def on_save(self, *_, **__):
+            print("it uploads", flush=True)
+
+    arguments = TrainingArguments("out", eval_strategy="epoch", save_strategy=saves, report_to="none", use_cpu=True)
+    Trainer(Model(4, 4), arguments, train_dataset=samples(800), eval_dataset=samples(), callbacks=[Upload()]).train()
+
+
 def insisting():
     """Its loss allows no slices, and it refuses the folder of an earlier start."""
     Path("out").mkdir()

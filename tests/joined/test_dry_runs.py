@@ -3,6 +3,7 @@
 import json
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import generated_scripts
 import planned_scripts
@@ -10,10 +11,11 @@ import psutil
 import pytest
 from test_joined_runs import join as join
 
-from stretto.cli import main
+from stretto.cli import _plan_join, main
 from stretto.cli._plan_join import _spell_command, plan_join
 from stretto.cli.plan import plan as plan_command
 from stretto.joined.forecast.advice import Recommendation
+from stretto.joined.forecast.text import describe_script
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 
@@ -56,7 +58,40 @@ def test_lightning_tells_its_length_on_one_machine(plan, accumulation, steps):
 def test_a_plain_loop_is_ended_before_it_replaces_its_model(plan):
     found = plan("plain", options=["--network", "50mbit,10ms"])
     assert not files() and (found["steps"], found["is_length_known"]) == (24, False)
-    assert [(row["network"], row["division"]) for row in found["forecasts"]] == [("50mbit,10ms", "epochs")] * 3
+    assert [(row["network"], row["division"]) for row in found["forecasts"]] == [("50mbit,10ms", "slices")] * 3
+
+
+def test_a_half_and_an_eighth_of_a_batch_are_timed(plan):
+    found = plan("sliced", options=["--divide=steps"])
+    assert [one["fraction"] for one in found["slices"]] == [1 / 2, 1 / 8]
+    assert "a batch of 8." in found["said"] and "a batch of 2." in found["said"]
+    assert not any(row["is_upper_bound"] or row["trains_alone"] for row in found["forecasts"])
+
+
+@pytest.mark.parametrize(("least", "divisions"), [("16", "refused refused refused"), ("4", "slices slices refused")])
+def test_a_script_that_fails_on_slices_gets_a_forecast(plan, least, divisions):
+    found = plan("sliced", least, options=["--divide=steps", "--network=1gbit"])
+    assert [row["division"] for row in found["forecasts"]] == divisions.split()
+    assert found["step"] and "The script has failed on 1/" in found["said"]
+
+
+@pytest.mark.parametrize(("options", "pauses"), [([], 0), (["--steps=100"], 0), (["--steps=300"], 1)])
+def test_the_end_of_an_epoch_is_passed_only_if_another_is_known_to_follow(plan, options, pauses):
+    found = plan("sliced", options=[*options, "--network=1mbit,5s"])
+    assert found["said"].count("it evaluates") == pauses and (found["pause"] is not None) == bool(pauses)
+    assert options or all(row["trains_alone"] for row in found["forecasts"])
+
+
+def test_a_save_between_two_epochs_ends_the_dry_run(plan):
+    said = plan("sliced", "1", "save", options=["--steps=300"])["said"]
+    assert "it evaluates" in said and "it uploads" not in said and not files()
+
+
+@pytest.mark.parametrize("saves", ["no", "epoch"])
+def test_the_evaluation_of_a_trainer_counts_as_divided(plan, monkeypatch, saves):
+    monkeypatch.setattr(_plan_join.text, "describe_script", describe := Mock(wraps=describe_script))
+    assert "it uploads" not in plan("evaluating", saves)["said"] and not files()
+    assert describe.call_args.args[0].pause.is_divided
 
 
 def test_the_length_of_a_plain_loop_does_not_ask_for_divided_epochs(plan):

@@ -1,5 +1,7 @@
 """From a script's times, a forecast names what a run would choose, and ends with one piece of advice."""
 
+from dataclasses import replace
+
 import pytest
 
 from stretto.hooks.messages.data import DataState, Reading
@@ -9,7 +11,7 @@ from stretto.hooks.shared.division_choice import choose
 from stretto.hooks.shared.recipes import Recipe
 from stretto.joined.forecast.advice import recommend
 from stretto.joined.forecast.estimates import AssumedLink, estimate
-from stretto.joined.forecast.profile import GradientProfile, ScriptProfile
+from stretto.joined.forecast.profile import GradientProfile, Pause, ScriptProfile, SliceProfile
 from stretto.joined.forecast.text import list_caveats, make_table
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.status import Report
@@ -140,7 +142,29 @@ def test_the_advice_names_the_machines_and_what_becomes_of_the_model(given, mach
     assert advice.machines == machines and words in advice.text
 
 
-def test_the_speedup_of_slices_is_only_a_bound():
+def test_the_times_of_slices_are_interpolated():
+    rows = rows_of(replace(profile(**SLICED), slices=SliceProfile({1 / 2: 5.0, 1 / 8: 3.5})))
+    assert [row.speedup for row in rows] == pytest.approx([8 / 5, 8 / 4, 8 / 3.5], rel=0.03)
+    assert not any(row.is_upper_bound for row in rows)
+
+
+def test_slices_that_take_as_long_as_their_batch_leave_the_work_to_one_machine():
+    assert estimate(replace(profile(**SLICED), slices=SliceProfile({1 / 2: 8.0})), 2, GIGABIT).trains_alone
+
+
+def test_the_advice_saves_the_restart_of_a_script_that_fails_on_slices():
+    script = replace(profile(**SLICED), slices=SliceProfile(failed=1 / 2))
+    assert {row.division for row in rows_of(script)} == {"epochs"}
+    assert recommend(script, rows_of(script), GIGABIT).options == ("--divide", "epochs")
+
+
+@pytest.mark.parametrize(("is_divided", "speedup"), [(False, 4 / 3), (True, 2)])
+def test_a_pause_as_long_as_its_epoch_is_repeated_or_divided(is_divided, speedup):
+    script = replace(profile(), pause=Pause(800 * 8.0, is_divided))
+    assert estimate(script, 2, GIGABIT).speedup == pytest.approx(speedup, rel=0.01)
+
+
+def test_the_speedup_of_untimed_slices_is_only_a_bound():
     script = profile(micro_batches=1, slices=8, is_mean=True)
     assert "< 2.0" in "".join(make_table(rows_of(script)))
     assert "a smaller batch" in "".join(list_caveats(script, rows_of(script)))

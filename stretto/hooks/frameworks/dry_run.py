@@ -19,6 +19,7 @@ from torch.utils.data import get_worker_info
 
 from ..intercept import points
 from ..intercept.patch import replace, skip
+from ..messages.leader import SAVING
 from ..shared.features import Feature
 from ..shared.import_watch import when_imported
 from .context import AdapterContext
@@ -64,7 +65,7 @@ def prevent_writes(context: AdapterContext) -> None:
         _replace_all(path, names, saves.save)
     _replace_all("transformers.trainer:Trainer", "init_hf_repo", skip)
     _replace_all("transformers.trainer_callback:CallbackHandler", "on_train_begin", _postpone_saves)
-    _replace_all("transformers.trainer:Trainer", "train", _train)
+    _replace_all("transformers.trainer:Trainer", "train", partial(_train, saves))
     _replace_all("accelerate.accelerator:Accelerator", "init_trackers", _start_no_trackers)
     _replace_all("accelerate.accelerator:Accelerator", "get_tracker", _Silent())
     for package in _LIGHTNING:
@@ -110,7 +111,7 @@ class _ScriptSaves:
         paths = [x for x in (*args, *kwargs.values()) if isinstance(x, (str, os.PathLike))]
         if paths and not self._context.controller.counter.global_step:
             return original(*args, **kwargs)
-        self._end_if_timed()
+        self.end_if_timed()
         name = getattr(original, "__qualname__", "saving a model")
         self._context.say_once(
             f"{name} writes nothing under stretto plan. If the script needs that file, let it save later"
@@ -124,9 +125,12 @@ class _ScriptSaves:
             return self.save(original, *args, **kwargs)
         return original(*args, **kwargs)
 
-    def _end_if_timed(self) -> None:
-        if self._context.controller.syncs.has_synced and threading.current_thread() is threading.main_thread():
-            self._context.rank.try_before_save()
+    def end_if_timed(self) -> None:
+        """After the sync point of an epoch, a save has none of its own. So it asks a question, which gets no answer."""
+        rank = self._context.rank
+        may_end = self._context.controller.syncs.has_synced and threading.current_thread() is threading.main_thread()
+        if may_end and rank.try_before_save():
+            rank.leader.delegate(SAVING, lambda: None)
 
     def rename(self, original: Callable[..., None], /, src: Any, *args: Any, **kwargs: Any) -> None:
         """A careful script saves under a temporary name."""
@@ -134,9 +138,9 @@ class _ScriptSaves:
             original(src, *args, **kwargs)
 
 
-def _train(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+def _train(saves: _ScriptSaves, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     vars(trainer.args)["eval_on_start"] = False
-    vars(trainer)["_save_checkpoint"] = skip  # (a subclass may have its own)
+    vars(trainer)["_save_checkpoint"] = lambda *_, **__: saves.end_if_timed()  # (a subclass may have its own)
     return original(trainer, *args, **kwargs)
 
 

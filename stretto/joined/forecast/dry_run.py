@@ -1,13 +1,15 @@
 """Takes the place of the machine process for a few steps of a command, and then kills the command.
 
 The script stands still at a sync point at the end of an epoch, and before it saves. The dry run ends there at the
-latest, so that the script's next lines replace no model of the user.
+latest, so that the script's next lines replace no model of the user. It passes the end of an epoch only once, to time
+the pause there, and only if another epoch is known to follow.
 """
 
 from __future__ import annotations
 
 import math
 import os
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
@@ -21,10 +23,11 @@ from msgspec import structs
 from stretto.core.logging import logger
 from stretto.errors import ScriptFailed, StrettoError, UsageError
 from stretto.hooks.files.undo_log import ARCHIVE, walk_files
-from stretto.hooks.messages.leader import Answer, Briefing
+from stretto.hooks.messages.leader import EVALUATING, SAVING, Answer, Briefing
 from stretto.hooks.messages.rounds import Resume
+from stretto.hooks.shared.assignments import Assignment
 from stretto.joined.forecast.gradient_timer import GradientTimer
-from stretto.joined.forecast.profile import DRY_RUN_MACHINES, ScriptProfile
+from stretto.joined.forecast.profile import DRY_RUN_MACHINES, Pause, ScriptProfile, SliceProfile
 from stretto.joined.launch import Launch
 from stretto.joined.machine.earlier_files import remove_unused_folders, set_aside
 from stretto.joined.machine.memory import SharedMemory
@@ -32,6 +35,7 @@ from stretto.joined.machine.script import RunningScript
 from stretto.joined.protocol.divisions import settle_division
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.status import Participant, Report
+from stretto.joined.protocol.trade_offs import count_steps_in_epoch
 
 _WARM_UP_STEPS: Final = 4
 """These also encode their gradients. Later ones do not pause for that, since a loader would get ahead meanwhile."""
@@ -42,6 +46,15 @@ _FEWEST_INTERVALS: Final = 3
 _LONG_SECONDS: Final = 60.0
 _UNUSUAL: Final = 3
 """One interval whose steps take this many times as long as usual has compiled. Several have waited for a loader."""
+_PARTS_OF_EPOCH: Final = 24
+"""An epoch has room for so many intervals, so that slices are timed before it ends."""
+_SLICES: Final = (2, 8)
+"""The numbers of machines whose slices are timed."""
+_SLICE_WARM_UP_STEPS: Final = 2
+"""The first slice may compile, and the batch after it may be whole."""
+_SLICE_INTERVAL_SECONDS: Final = 0.5
+_PATIENCE_SECONDS: Final = 30.0
+"""The most that is spent on the batches that a loader has read ahead, on the rest of an epoch, and on its pause."""
 
 
 class _Interval(NamedTuple):
@@ -67,7 +80,7 @@ def _profile(starts: _Starts, config: RunConfig) -> ScriptProfile:
             raise _ended_early(script.exit_code)
         chosen = settle_division(config, [Participant(0, script.global_step, first)])
         if chosen.division == first.data.division:
-            return replace(run.time_steps(first), reason=chosen.reason)
+            return replace(run.measure(first), reason=chosen.reason)
     profile = _profile_again(starts, structs.replace(config, division=chosen.division), script)
     return replace(profile, reason=chosen.reason, whole=first.data if profile.timed_division.has_shards else None)
 
@@ -77,7 +90,7 @@ def _profile_again(starts: _Starts, config: RunConfig, discarded: RunningScript 
     with starts.start(config) as (script, run):
         if (first := run.wait_for_report()) is not None:
             settle_division(config, [Participant(0, script.global_step, first)])  # (raises what a run would refuse)
-            return run.time_steps(first)
+            return run.measure(first)
         if discarded is None or not any(map(os.path.lexists, discarded.files_of_set_up)):
             raise _ended_early(script.exit_code)
     archive = Path(script.undo_log.config.root, ARCHIVE)
@@ -132,47 +145,114 @@ class _DryRun:
         self._script = script
         self._gradients = GradientTimer(script, memory)
         self._reports: list[Report] = []
+        self._assignments: tuple[Assignment, ...] = (Assignment(0, (1.0,)),)
+        self._has_divided_evaluation = False
 
-    def wait_for_report(self) -> Report | None:
-        """Return None if the command ends first."""
+    def wait_for_report(self, seconds: float = math.inf) -> Report | None:
+        """Return None if the command ends or saves first, or takes longer."""
         script = self._script
-        while script.report is None and script.exit_code is None:
+        deadline = time.monotonic() + seconds
+        while script.report is None and script.exit_code is None and time.monotonic() < deadline:
             script.wait(1.0)
             if (offer := script.gradients) is not None:
                 self._gradients.answer(offer, encodes=not self._warm_reports)
             elif (question := script.question) is not None:
+                if question.topic.startswith(SAVING):
+                    return None
+                self._has_divided_evaluation |= bool(question.parts) and question.topic.startswith(EVALUATING)
                 script.answer(Answer(actions=question.actions))
         return script.report
 
-    def time_steps(self, first: Report) -> ScriptProfile:
+    def measure(self, first: Report) -> ScriptProfile:
+        profile = self._time_whole_steps(first)
+        slices = self._time_slices(profile)
+        return replace(profile, slices=slices, pause=self._time_pause(profile))
+
+    @property
+    def _may_go_on(self) -> bool:
+        return self._script.report is not None and not self._script.report.needs_full_sync
+
+    def _make_steps(self, steps: int, seconds: float = math.inf) -> None:
+        script = self._script
+        script.resume(Resume(steps, script.global_step, assignments=self._assignments, all_reduces=True))
+        if (report := self.wait_for_report(seconds)) is not None:
+            self._reports.append(report)
+
+    # Slices
+
+    def _time_slices(self, profile: ScriptProfile) -> SliceProfile:
+        data = profile.last.data
+        if not profile.timed_division.shrinks_batches or data.read_ahead * profile.step_seconds > _PATIENCE_SECONDS:
+            return SliceProfile()
+        timed: dict[float, float] = {}
+        for machines in sorted({min(count, data.recipe.slices) for count in _SLICES} - {1}):
+            if self._may_go_on and (seconds := self._time_slice(machines)):
+                timed[1 / machines] = seconds
+            if self._script.exit_code:
+                return SliceProfile(timed, failed=1 / machines)
+        return SliceProfile(timed)
+
+    def _time_slice(self, machines: int) -> float:
+        """Return the seconds of a step on one of so many machines; 0 if the dry run ends first."""
+        lead = self._reports[-1].data.read_ahead
+        self._assignments += (Assignment(self._script.global_step + lead + 1, (1 / machines,) * machines),)
+        self._make_steps(lead + _SLICE_WARM_UP_STEPS)
+        begun = len(self._reports) - 1
+        while self._may_go_on and len(self._reports) <= begun + _FEWEST_INTERVALS:
+            self._make_steps(self._choose_interval(_SLICE_INTERVAL_SECONDS))
+        return self._average(_find_intervals(self._reports[begun:]))
+
+    # The end of the epoch
+
+    def _time_pause(self, profile: ScriptProfile) -> Pause | None:
+        """A pause counts until the script saves, or the patience ends."""
+        has_next_epoch = profile.steps_left >= 2 * profile.steps_per_epoch > 0
+        if not (profile.step_seconds and has_next_epoch and self._finish_epoch()):
+            return None
+        step = self._average(_find_intervals(self._reports[-2:]))
+        begun = time.monotonic()
+        self._make_steps(1, _PATIENCE_SECONDS)
+        seconds = time.monotonic() - begun
+        if self._script.exit_code is not None:
+            return None
+        if self._script.report is None and seconds < step:
+            return None  # It saves at once, and may evaluate afterward.
+        steps = 0 if self._script.report is None else self._script.report.steps
+        return Pause(max(0.0, seconds - steps * step), self._has_divided_evaluation)
+
+    def _finish_epoch(self) -> bool:
+        """Go to its end if that is near, and return whether the script waits there."""
+        latest = self._reports[-1]
+        steps = count_steps_in_epoch(latest.data)
+        if self._may_go_on and 0 < steps * latest.step_seconds <= _PATIENCE_SECONDS:
+            self._make_steps(steps + 1, _PATIENCE_SECONDS)  # (the count is rounded)
+        if (report := self._script.report) is None or (reading := report.data.reading) is None:
+            return False
+        has_ended = reading.size > 0 and not count_steps_in_epoch(report.data)
+        return has_ended and report.needs_full_sync and not report.is_unannounced
+
+    # Whole steps
+
+    def _time_whole_steps(self, first: Report) -> ScriptProfile:
         script = self._script
         is_resumed = first.has_loaded_state or first.data.recipe.checkpoint
         first_step = script.global_step - first.steps if is_resumed else 0
-        report: Report | None = first
-        while report is not None:
-            self._reports.append(report)
-            if report.needs_full_sync or self._has_enough:
-                break
-            script.resume(Resume(self._choose_interval(), script.global_step, all_reduces=True))
-            report = self.wait_for_report()
+        self._reports.append(first)
+        while self._may_go_on and not self._has_enough:
+            self._make_steps(self._choose_interval(_INTERVAL_SECONDS))
         if script.exit_code:
             raise _ended_early(script.exit_code)
         warm = _find_intervals(self._warm_reports)
         if len(warm) > _FEWEST_INTERVALS:
             del warm[0]  # It has used up what the loader had read ahead.
-        usual = _drop_unusual(
-            warm or _find_intervals(self._reports) or [_Interval(first.steps - 1, first.effort.working)]
-        )
-        steps = sum(one.steps for one in usual)
-        seconds = sum(one.seconds for one in usual) / max(1, steps)
-        last = self._reports[-1]
+        timed = warm or _find_intervals(self._reports) or [_Interval(first.steps - 1, first.effort.working)]
         return ScriptProfile(
             options=script.config.options,
             first=first,
-            last=last,
+            last=self._reports[-1],
             slots=tuple(script.slots),
             first_step=first_step,
-            step_seconds=max(seconds / 2, seconds - last.overhead.step),
+            step_seconds=self._average(timed),
             is_warm=sum(one.steps for one in warm) >= _FEWEST_INTERVALS,
             gradients=self._gradients.describe(),
         )
@@ -188,10 +268,18 @@ class _DryRun:
         is_long = sum(one.seconds for one in intervals) > _LONG_SECONDS
         return len(intervals) >= (_FEWEST_INTERVALS if is_long else _INTERVALS)
 
-    def _choose_interval(self) -> int:
+    def _choose_interval(self, seconds: float) -> int:
         if not self._warm_reports:
             return 1
-        return min(_MAX_INTERVAL, math.ceil(_INTERVAL_SECONDS / max(1e-6, self._reports[-1].step_seconds)))
+        latest = self._reports[-1]
+        longest = math.ceil(latest.data.steps_per_epoch / _PARTS_OF_EPOCH) or _MAX_INTERVAL
+        return min(_MAX_INTERVAL, longest, math.ceil(seconds / max(1e-6, latest.step_seconds)))
+
+    def _average(self, intervals: list[_Interval]) -> float:
+        """Return the seconds of a usual step, without Stretto."""
+        usual = _drop_unusual(intervals)
+        seconds = sum(one.seconds for one in usual) / max(1, sum(one.steps for one in usual))
+        return max(seconds / 2, seconds - self._reports[-1].overhead.step)
 
 
 def _find_intervals(reports: list[Report]) -> list[_Interval]:

@@ -59,7 +59,7 @@ class RunEstimate(Struct, frozen=True, kw_only=True):
         interval: the steps between two exchanges.
         model: beside that of the script alone.
         shared_speedup: if one machine trains, what all would reach.
-        is_upper_bound: whether the speedup assumes that a smaller batch is quicker in proportion.
+        is_upper_bound: whether the speedup assumes that a smaller batch than was timed is quicker in proportion.
         traffic: the bytes that all machines send; None if they only send copies to spares.
         memory: the bytes of RAM that Stretto adds on each.
     """
@@ -116,6 +116,9 @@ def estimate(profile: ScriptProfile, machines: int, link: AssumedLink) -> RunEst
     if division == REFUSED or not profile.step_seconds:
         return RunEstimate(network=link.name, machines=machines, division=division)
     outcome = run.train()
+    trains_alone = run.prefers_one_machine(outcome)
+    if run.fails_on_slices and not trains_alone:
+        return _estimate_after_failure(profile, machines, link)
     row = RunEstimate(
         network=link.name,
         machines=machines,
@@ -124,12 +127,18 @@ def estimate(profile: ScriptProfile, machines: int, link: AssumedLink) -> RunEst
         interval=outcome.interval,
         model=_judge_model(profile, division, outcome.bits),
         speedup=profile.seconds / outcome.seconds,
-        is_upper_bound=run.division.shrinks_batches or profile.last.data.recipe.generates,
+        is_upper_bound=run.has_untimed_slices or profile.last.data.recipe.generates,
         seconds=outcome.seconds,
         traffic=round(2 * (machines - 1) * outcome.nbytes),
         memory=_PROCESS_BYTES + count_memory(profile.slots, has_local_steps=outcome.bits is None),
     )
-    return _leave_to_one_machine(profile, row) if run.prefers_one_machine(outcome) else row
+    return _leave_to_one_machine(profile, row) if trains_alone else row
+
+
+def _estimate_after_failure(profile: ScriptProfile, machines: int, link: AssumedLink) -> RunEstimate:
+    if profile.is_default and not profile.last.data.recipe.checkpoint:
+        return estimate(profile.with_divided_epochs(), machines, link)
+    return RunEstimate(network=link.name, machines=machines, division=REFUSED)
 
 
 def _leave_to_one_machine(profile: ScriptProfile, shared: RunEstimate) -> RunEstimate:
@@ -177,6 +186,26 @@ class _AssumedRun:
         return NOTHING if self._shortening == 1 else self.division.name
 
     @property
+    def has_untimed_slices(self) -> bool:
+        return not self._profile.slices.covers(self._sliced_fraction)
+
+    @property
+    def fails_on_slices(self) -> bool:
+        return self._sliced_fraction <= self._profile.slices.failed
+
+    @property
+    def _sliced_fraction(self) -> float:
+        """The part of a step that a machine has on average; 1 if its batches are whole."""
+        workload = self.division.predict_workload(self._profile.last.data.recipe)
+        return workload[0] if workload and self.division.shrinks_batches else 1.0
+
+    @property
+    def _spared_per_step(self) -> float:
+        """The seconds of evaluation that the other machines take over."""
+        pause = self._profile.pause
+        return self._profile.pause_per_step * (1 - 1 / self._machines) if pause and pause.is_divided else 0.0
+
+    @property
     def _shortening(self) -> float:
         """How many times fewer steps a script makes."""
         data = self._profile.last.data
@@ -194,18 +223,19 @@ class _AssumedRun:
         parts = self._profile.parts
         on_average, at_most = workload
         if not is_synchronous:
-            return parts.repeated + on_average * parts.divided
+            return self._profile.time_step(on_average)
         # Blom's approximation of the largest of several normal values
         largest = NormalDist().inv_cdf((self._machines - 0.375) / (self._machines + 0.25))
         batches = at_most * recipe.micro_batches
-        return parts.repeated + at_most * parts.divided + largest * parts.spread * min(batches, math.sqrt(batches))
+        return self._profile.time_step(at_most) + largest * parts.spread * min(batches, math.sqrt(batches))
 
     def train(self) -> _Outcome:
         profile = self._profile
         gradients = self._find_gradients()
         outcome = self._make_local_steps(profile.steps) if gradients is None else self._share_steps(gradients)
         start = _START_SECONDS + _START_DELAYS * self._delay if profile.steps_left else 0.0
-        return outcome._replace(seconds=outcome.seconds + start)
+        pauses = profile.steps * (profile.pause_per_step - self._spared_per_step)
+        return outcome._replace(seconds=outcome.seconds + start + pauses)
 
     def prefers_one_machine(self, shared: _Outcome) -> bool:
         """A run asks that of its predicted step, and later of the measured one."""
@@ -217,7 +247,7 @@ class _AssumedRun:
     def _find_costs(self, gradients: GradientProfile) -> StepCosts:
         profile = self._profile
         return StepCosts(
-            alone=profile.step_seconds,
+            alone=profile.step_seconds + self._spared_per_step,
             computing=self._compute_step(is_synchronous=True),
             all_reduce={bits: self._time_all_reduce(gradients, bits) for bits in gradients.sizes},
             turns=gradients.turns,

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
-from typing import Final
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
+from typing import Final, NamedTuple
 
 from stretto.hooks.messages.data import DataState
 from stretto.hooks.messages.rounds import StepParts
@@ -47,6 +48,29 @@ class GradientProfile:
         return choosing.limit_rounding(self.sizes, self.least_bits)
 
 
+@dataclass(frozen=True)
+class SliceProfile:
+    """The steps with a slice of each batch.
+
+    Attributes:
+        seconds: of a step, by the fraction of the batch.
+        failed: the fraction with which the script has failed; 0 if it has not.
+    """
+
+    seconds: dict[float, float] = field(default_factory=dict)
+    failed: float = 0.0
+
+    def covers(self, fraction: float) -> bool:
+        return fraction >= min(self.seconds, default=1.0)
+
+
+class Pause(NamedTuple):
+    """What a script does between two epochs. It ``is_divided`` if the machines would evaluate together."""
+
+    seconds: float
+    is_divided: bool = False
+
+
 @dataclass(frozen=True, kw_only=True)
 class ScriptProfile:
     """The measurements of a script on one machine.
@@ -57,6 +81,7 @@ class ScriptProfile:
         step_seconds: the mean of the timed steps, without Stretto; 0 if there were none.
         is_warm: whether those were enough, and followed the warm-up.
         gradients: None if it has offered none.
+        pause: None if the dry run has not passed the end of an epoch.
         reason: why two machines would have this division.
         whole: the data of a first start with whole epochs, if the command was then restarted to divide them.
     """
@@ -69,6 +94,8 @@ class ScriptProfile:
     step_seconds: float
     is_warm: bool
     gradients: GradientProfile | None
+    slices: SliceProfile = field(default_factory=SliceProfile)
+    pause: Pause | None = None
     reason: Reason | None = None
     whole: DataState | None = None
 
@@ -108,6 +135,13 @@ class ScriptProfile:
         repeated = min(self.step_seconds, measured.repeated)
         return StepParts(self.step_seconds - repeated, repeated, measured.spread)
 
+    def time_step(self, fraction: float) -> float:
+        """Interpolate the seconds for this part of a step. Below the smallest timed one, that is only a bound."""
+        timed = self.slices.seconds | {1.0: self.step_seconds}
+        timed[0.0] = min(self.parts.repeated, *timed.values())
+        below, above = next(pair for pair in pairwise(sorted(timed)) if fraction <= pair[1])
+        return timed[below] + (timed[above] - timed[below]) * (fraction - below) / (above - below)
+
     @property
     def last_step(self) -> int | None:
         """The number of the last step; None unless the training is known to end by steps."""
@@ -131,6 +165,10 @@ class ScriptProfile:
         return self.steps_left or self.steps_per_epoch or _UNKNOWN_LENGTH
 
     @property
+    def pause_per_step(self) -> float:
+        return self.pause.seconds / self.steps_per_epoch if self.pause else 0.0
+
+    @property
     def seconds(self) -> float:
-        """What these steps take alone."""
-        return self.steps * self.step_seconds
+        """What the ``steps`` take alone, with their pauses."""
+        return self.steps * (self.step_seconds + self.pause_per_step)

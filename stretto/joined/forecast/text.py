@@ -27,7 +27,8 @@ def describe_script(profile: ScriptProfile) -> str:
     elif profile.steps_per_epoch:
         span = "an epoch takes"
     alone = format_duration(profile.seconds)
-    return f"{text} A step takes {profile.step_seconds:.3g} s, so {span} {alone} alone."
+    pause = f" and the pause after an epoch {profile.pause.seconds:.1f} s" if profile.pause else ""
+    return f"{text} A step takes {profile.step_seconds:.3g} s{pause}, so {span} {alone} alone."
 
 
 def make_table(rows: Sequence[RunEstimate]) -> Iterator[str]:
@@ -75,12 +76,23 @@ def _warn_of_local_steps(profile: ScriptProfile, rows: Sequence[RunEstimate]) ->
         yield f"With local steps, a training may end worse, above all a short one at a tuned rate.{remedy}"
 
 
+def _explain_errors(profile: ScriptProfile, rows: Sequence[RunEstimate]) -> Iterator[str]:
+    recipe = profile.last.data.recipe
+    is_any_refused = any(row.is_refused for row in rows)
+    if failed := profile.slices.failed:
+        yield f"The script has failed on 1/{1 / failed:.0f} of a batch, as with a fixed batch size; see its output."
+    elif is_any_refused and not recipe.generates:
+        yield "Divided epochs cannot resume this checkpoint. For more machines, add --divide steps."
+    elif is_any_refused:
+        yield f"A step has prompts for only {recipe.micro_batches} machines. For more, accumulate more."
+
+
 def list_caveats(profile: ScriptProfile, rows: Sequence[RunEstimate]) -> Iterator[str]:
-    yield "Not measured: the script's start, evaluation and saving. Machines are like this one, and reach each other."
+    unseen = "start, saving and other pauses" if profile.pause else "start, evaluation and saving"
+    yield f"Not measured: the script's {unseen}. Machines are like this one, and reach each other."
     yield from _explain_spares(rows)
     dividing = [row for row in rows if not (row.is_refused or row.divides_nothing or row.trains_alone)]
     divisions = [profile.division_named(row.division) for row in dividing]
-    is_any_refused = any(row.is_refused for row in rows)
     recipe = profile.last.data.recipe
     if any(row.is_upper_bound for row in rows):
         yield "Not measured, where the speedup has <: a smaller batch. On a GPU, it may take almost as long."
@@ -91,10 +103,7 @@ def list_caveats(profile: ScriptProfile, rows: Sequence[RunEstimate]) -> Iterato
         yield "With slices, batch norm sees only a part of each batch, as under DDP."
     if any(division.has_shards for division in divisions) and not recipe.steps:
         yield "Divided epochs gain only if the script ends by epochs. If it ends after N steps, plan with --steps N."
-    if is_any_refused and not recipe.generates:
-        yield "Divided epochs cannot resume this checkpoint. For more machines, add --divide steps."
-    elif is_any_refused:
-        yield f"A step has prompts for only {recipe.micro_batches} machines. For more, accumulate more."
+    yield from _explain_errors(profile, rows)
     if any(row.divides_nothing for row in rows):
         yield "Nothing is divided, since shorter epochs would save no steps."
     repeats_most = not recipe.framework and profile.parts.repeated > profile.parts.divided
