@@ -148,6 +148,10 @@ def test_the_times_of_slices_are_interpolated():
     assert not any(row.is_upper_bound for row in rows)
 
 
+def test_only_shared_steps_pay_for_the_hooks():
+    assert estimate(replace(profile(), sharing_seconds=2.0), 2, GIGABIT).speedup == pytest.approx(8 / 5, rel=0.01)
+
+
 def test_slices_that_take_as_long_as_their_batch_leave_the_work_to_one_machine():
     assert estimate(replace(profile(**SLICED), slices=SliceProfile({1 / 2: 8.0})), 2, GIGABIT).trains_alone
 

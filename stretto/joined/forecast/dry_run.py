@@ -48,6 +48,8 @@ _UNUSUAL: Final = 3
 """One interval whose steps take this many times as long as usual has compiled. Several have waited for a loader."""
 _PARTS_OF_EPOCH: Final = 24
 """An epoch has room for so many intervals, so that slices are timed before it ends."""
+_MOST_SHARING_SECONDS: Final = 0.05
+"""A larger difference between a step alone and a shared one is due to uneven batches."""
 _SLICES: Final = (2, 8)
 """The numbers of machines whose slices are timed."""
 _SLICE_WARM_UP_STEPS: Final = 2
@@ -164,7 +166,7 @@ class _DryRun:
         return script.report
 
     def measure(self, first: Report) -> ScriptProfile:
-        profile = self._time_whole_steps(first)
+        profile = self._time_alone(self._time_whole_steps(first))
         slices = self._time_slices(profile)
         return replace(profile, slices=slices, pause=self._time_pause(profile))
 
@@ -172,11 +174,22 @@ class _DryRun:
     def _may_go_on(self) -> bool:
         return self._script.report is not None and not self._script.report.needs_full_sync
 
-    def _make_steps(self, steps: int, seconds: float = math.inf) -> None:
+    def _make_steps(self, steps: int, seconds: float = math.inf, *, is_alone: bool = False) -> None:
         script = self._script
-        script.resume(Resume(steps, script.global_step, assignments=self._assignments, all_reduces=True))
+        orders = Resume(steps, script.global_step, assignments=self._assignments, all_reduces=True, is_alone=is_alone)
+        script.resume(orders)
         if (report := self.wait_for_report(seconds)) is not None:
             self._reports.append(report)
+
+    def _time_intervals(self, seconds: float, *, is_alone: bool = False) -> float:
+        """Return the time of a step in the median interval, since one may test the loss; 0 if there is none."""
+        begun = len(self._reports) - 1
+        while self._may_go_on and len(self._reports) <= begun + _FEWEST_INTERVALS:
+            self._make_steps(self._choose_interval(seconds), is_alone=is_alone)
+        intervals = _find_intervals(self._reports[begun:])
+        if self._reports[-1].data.read_ahead:  # (workers deliver in bursts)
+            return self._average(intervals)
+        return median_low([self._average([one]) for one in intervals] or [0.0])
 
     # Slices
 
@@ -197,10 +210,7 @@ class _DryRun:
         lead = self._reports[-1].data.read_ahead
         self._assignments += (Assignment(self._script.global_step + lead + 1, (1 / machines,) * machines),)
         self._make_steps(lead + _SLICE_WARM_UP_STEPS)
-        begun = len(self._reports) - 1
-        while self._may_go_on and len(self._reports) <= begun + _FEWEST_INTERVALS:
-            self._make_steps(self._choose_interval(_SLICE_INTERVAL_SECONDS))
-        return self._average(_find_intervals(self._reports[begun:]))
+        return self._time_intervals(_SLICE_INTERVAL_SECONDS)
 
     # The end of the epoch
 
@@ -256,6 +266,16 @@ class _DryRun:
             is_warm=sum(one.steps for one in warm) >= _FEWEST_INTERVALS,
             gradients=self._gradients.describe(),
         )
+
+    def _time_alone(self, profile: ScriptProfile) -> ScriptProfile:
+        """A machine that trains alone offers no gradients. In a long step, noise would hide what that saves."""
+        if profile.gradients is None or profile.step_seconds > _INTERVAL_SECONDS:
+            return profile
+        alone = self._time_intervals(_INTERVAL_SECONDS, is_alone=True)
+        if self._script.exit_code:
+            raise _ended_early(self._script.exit_code)
+        sharing = min(profile.step_seconds - alone, _MOST_SHARING_SECONDS) if 0 < alone < profile.step_seconds else 0.0
+        return replace(profile, step_seconds=profile.step_seconds - sharing, sharing_seconds=sharing)
 
     @property
     def _warm_reports(self) -> list[Report]:

@@ -80,6 +80,7 @@ class ScriptProfile:
         first_step: the steps of the checkpoint that it has resumed.
         step_seconds: the mean of the timed steps, without Stretto; 0 if there were none.
         is_warm: whether those were enough, and followed the warm-up.
+        sharing_seconds: what the hooks add to a step that is shared, without the all-reduce.
         gradients: None if it has offered none.
         pause: None if the dry run has not passed the end of an epoch.
         reason: why two machines would have this division.
@@ -94,6 +95,7 @@ class ScriptProfile:
     step_seconds: float
     is_warm: bool
     gradients: GradientProfile | None
+    sharing_seconds: float = 0.0
     slices: SliceProfile = field(default_factory=SliceProfile)
     pause: Pause | None = None
     reason: Reason | None = None
@@ -137,7 +139,7 @@ class ScriptProfile:
 
     def time_step(self, fraction: float) -> float:
         """Interpolate the seconds for this part of a step. Below the smallest timed one, that is only a bound."""
-        timed = self.slices.seconds | {1.0: self.step_seconds}
+        timed = self.slices.seconds | {1.0: self.step_seconds + self.sharing_seconds}
         timed[0.0] = min(self.parts.repeated, *timed.values())
         below, above = next(pair for pair in pairwise(sorted(timed)) if fraction <= pair[1])
         return timed[below] + (timed[above] - timed[below]) * (fraction - below) / (above - below)
