@@ -55,6 +55,8 @@ _SLICES: Final = (2, 8)
 _SLICE_WARM_UP_STEPS: Final = 2
 """The first slice may compile, and the batch after it may be whole."""
 _SLICE_INTERVAL_SECONDS: Final = 0.5
+_POLL_SECONDS: Final = 0.01
+"""The connection for a first question is noticed so late, which adds to a pause."""
 _PATIENCE_SECONDS: Final = 30.0
 """The most that is spent on the batches that a loader has read ahead, on the rest of an epoch, and on its pause."""
 
@@ -155,7 +157,7 @@ class _DryRun:
         script = self._script
         deadline = time.monotonic() + seconds
         while script.report is None and script.exit_code is None and time.monotonic() < deadline:
-            script.wait(1.0)
+            script.wait(_POLL_SECONDS)
             if (offer := script.gradients) is not None:
                 self._gradients.answer(offer, encodes=not self._warm_reports)
             elif (question := script.question) is not None:
