@@ -25,7 +25,7 @@ from stretto.simulation.joined.last_lines import check_last_lines
 from stretto.simulation.joined.machine import SimulatedMachine
 from stretto.simulation.joined.observer import Observer
 from stretto.simulation.joined.script import KILLED
-from stretto.simulation.joined.training import ToyTraining, draw_shared_training, draw_training
+from stretto.simulation.joined.training import ToyTraining, draw_default_training, draw_shared_training, draw_training
 from stretto.simulation.process import SimulatedProcess
 from stretto.strategies import local_sgd
 
@@ -53,6 +53,8 @@ class JoinedCluster(SimulatedCluster):
         shares_steps: bool = False,
     ) -> None:
         draw = draw_shared_training if shares_steps else draw_training
+        if shares_steps and seed % 4 == 2:
+            draw = draw_default_training
         self.observer = Observer(training or draw(random.Random(f"training {seed}"), size, JOINED_SECONDS))
         self.files = defaultdict[int, Files](Files)
         """By label."""

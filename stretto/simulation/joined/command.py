@@ -50,7 +50,7 @@ class ToyCommand:
         controller, grants: those that the hooks of a real script have.
         computes_nan: its next step makes its weights NaN.
         hangs_until: it makes no step before this time.
-        waited: its seconds in sync points.
+        waited: the seconds for which it has waited for its machine.
         slowdown: the factor on the time of its shared steps.
     """
 
@@ -90,6 +90,7 @@ class ToyCommand:
         self.computes_nan = False
         self.slowdown = 1.0
         self.waited = 0.0
+        self._waits_since: float | None = None
         self._loop: Pauses = iter(())
 
     @property
@@ -134,12 +135,16 @@ class ToyCommand:
             self._on_change()
 
     def _go_on(self) -> None:
+        if self._waits_since is not None:
+            self.waited += self._clock.now - self._waits_since
+            self._waits_since = None
         try:
             seconds = next(self._loop)
         except StopIteration:
             self.end(0)
             return
         if seconds is None:
+            self._waits_since = self._clock.now
             self._on_change()
         else:
             self._clock.after(seconds * self._random.uniform(0.8, 1.2), self.process, self._wake)
@@ -187,7 +192,5 @@ class ToyCommand:
             frozen=b"" if self.rows else frozen.pack([]),
         )
         self.rows = {slot: row for row, slot in enumerate(slots)}
-        arrived_at = self._clock.now
         yield None
-        self.waited += self._clock.now - arrived_at
         self.controller.end_sync(self._orders, before_save=before_save)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -41,14 +42,17 @@ class Checkpoint(NamedTuple):
 
 @dataclass(slots=True)
 class Files:
-    """What one machine has on its disk."""
+    """What one machine has on its disk. While it trains alone, its spares fetch the ``offered`` run."""
 
     run: SavedRun | None = None
     checkpoint: Checkpoint | None = None
+    offered: SavedRun | None = None
 
 
 class ToyDisk(Disk):
     """Saves the run after some rounds, and copies checkpoints as ``--output`` does.
+
+    The copy for a spare travels from one gather to the next.
 
     ``files`` are by label. ``on_dropped`` is called if the run continues without its saved state.
     """
@@ -73,6 +77,10 @@ class ToyDisk(Disk):
         self._random = rng
         self._machine: int | None = None
         self._wants_weights = True
+        self._state_of_weights = RunState()
+        self._ahead: OptimizerState | None = None
+        self._traveling: Files | None = None
+        self._fetched: SavedRun | None = None
 
     def find_saved(self) -> Saved | None:
         own = self._files[self._group.label].run
@@ -82,9 +90,38 @@ class ToyDisk(Disk):
         header = self._found.header
         return Saved(header.config, header.state, None if own is None else own.header.machine, header.is_complete)
 
+    def find_last_copy(self) -> Saved | None:
+        copies = filter(None, (self._find_own_copy(), self._fetched))
+        best = max(copies, key=lambda saved: saved.header.worth, default=None)
+        self._found = fetch_saved(self._group, best, DiskTensors())
+        if self._found is None:
+            return None
+        header = self._found.header
+        return Saved(header.config, header.state, self._machine, header.is_complete)
+
+    def _find_own_copy(self) -> SavedRun | None:
+        state = self._state_of_weights
+        if not state.round:
+            return None
+        return self._model.snapshot(state).with_optimizer_state(self._optimizer_at(state.global_step))
+
+    def on_statuses(self, statuses: Sequence[Status], state: RunState) -> None:
+        own = self._files[self._group.label]
+        self._machine = next(s.machine for s in statuses if s.label == self._group.label)
+        others = (s for s in statuses if s.label != self._group.label and state.use.has_trained)
+        source = next((self._files[s.label] for s in others if s.machine == state.use.trainer), None)
+        if source and self._traveling and self._traveling.offered:
+            own.run = self._fetched = self._copy(self._traveling.offered)
+            if state.use.is_spare(self._machine):
+                own.checkpoint = self._traveling.checkpoint
+        self._traveling = copy(source)
+
     def settle_saved(self, *, loads: bool) -> None:
         if self._found is not None and loads:
-            self._model.load(self._found)
+            if self._model.slots:
+                self._model.go_back(self._found)
+            else:
+                self._model.load(self._found)
             self._optimizer = self._found.optimizer_state()
         else:
             self._on_dropped()
@@ -93,9 +130,18 @@ class ToyDisk(Disk):
     def wants_weights(self) -> bool:
         return self._wants_weights
 
+    def keep_ahead(self, script: Script) -> None:
+        self._ahead = optimizer_state.copy_from(script, self._memory, DiskTensors(), script.global_step)
+
     def keep(self, script: Script, state: RunState) -> None:
-        is_active = script.is_waiting and not state.of(script.machine).is_behind and not self._model.skipped_rounds
-        if is_active and sync_mode_of(self._model.config, state).is_synchronous:
+        ahead = self._ahead
+        self._ahead = None
+        is_active = not state.of(script.machine).is_behind and not self._model.skipped_rounds
+        if not (is_active and sync_mode_of(self._model.config, state).is_synchronous):
+            return
+        if ahead is not None and ahead.global_step == state.global_step:
+            self._optimizer = ahead
+        elif script.is_waiting:
             self._optimizer = optimizer_state.copy_from(script, self._memory, DiskTensors(), state.global_step)
 
     def _optimizer_at(self, global_step: int) -> OptimizerState | None:
@@ -109,10 +155,18 @@ class ToyDisk(Disk):
         state = change()
         is_due = self._is_due(state)
         self._wants_weights = is_due and self._model.skipped_rounds > 0
-        if is_due and not self._model.skipped_rounds:
-            saved = self._model.snapshot(state).with_optimizer_state(self._optimizer_at(state.global_step))
-            self._files[self._group.label].run = self._copy(saved)
+        if not (self._model.skipped_rounds and state.round):
+            self._state_of_weights = state
+            self._store(is_due=is_due)
         return state
+
+    def _store(self, *, is_due: bool) -> None:
+        files = self._files[self._group.label]
+        trainer = self._state_of_weights.use.trainer
+        saved = self._find_own_copy() if is_due or trainer is not None else None
+        files.offered = self._copy(saved) if saved and trainer is not None and saved.header.is_complete else None
+        if saved and is_due and (saved.header.is_complete or trainer in (None, self._machine)):
+            files.run = self._copy(saved)
 
     def _is_due(self, state: RunState) -> bool:
         return state.round > 0 and self._random.random() < _SAVED_ROUNDS

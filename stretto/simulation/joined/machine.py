@@ -51,6 +51,12 @@ class _WatchedModel(Model):
         super().__init__(AgentCollectives(agent), AgentWeightExchange(agent), memory, host, config, DiskTensors())
         self._agent = agent
         self.observer = observer
+        self._has_own_weights = False
+        """Scripts that train apart fill different cells, and those of one replace the others."""
+
+    def keep_written(self) -> None:
+        super().keep_written()
+        self._has_own_weights = True
 
     def copy_shared(self) -> NDArray[np.float32]:
         shared = self._shared_tensors()
@@ -67,7 +73,9 @@ class _WatchedModel(Model):
         members = set(self._agent.members.uids)
         is_together = super().exchange(exchange)
         if exchange.is_exact:
-            self.observer.after_exact_exchange(name, before, self.copy_shared())
+            if not self._has_own_weights:
+                self.observer.after_exact_exchange(name, before, self.copy_shared())
+            self._has_own_weights = False
         else:
             self.observer.after_exchange(name, before, self.copy_shared(), len(members - set(self._agent.members.uids)))
         return is_together

@@ -73,7 +73,7 @@ class Observer:
         return len(self.snapshots) - 1
 
     def after_gather(self, number: int, numbers: Iterable[int]) -> None:
-        """The machines of a gather have the same shared weights, and the same state if they have any."""
+        """The machines of a gather have the same state if they have any, and the same weights if those travel."""
         own = self.snapshots[number]
         every = [self.snapshots[n] for n in numbers]
         empty = RunState()
@@ -81,7 +81,7 @@ class Observer:
         self.last_met[own.name] = {snapshot.name for snapshot in every}
         who = f"after round {other.state.round}, {own.name} and {other.name} have"
         is_newcomer = own.state == empty and not own.shared.size  # (it has yet to get the parked weights)
-        if not (is_newcomer or np.array_equal(own.shared, other.shared)):
+        if other.state.use.exchanges and not (is_newcomer or np.array_equal(own.shared, other.shared)):
             raise InvariantError(f"{who} different shared weights")
         if own.state not in (empty, other.state):
             name = next(x for x in RunState.__struct_fields__ if getattr(own.state, x) != getattr(other.state, x))

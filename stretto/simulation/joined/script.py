@@ -170,8 +170,8 @@ class ToyScript:
 
     @property
     def may_have_successor(self) -> bool:
-        """A simulated disk keeps no copy to go back to."""
-        return False
+        """An exception would come back."""
+        return self.exit_code == KILLED and not self._life.is_given_up
 
     def adopt_history(self, history: TrainingHistory) -> None:
         self.command.metrics = dict(json.loads(history.state))

@@ -16,17 +16,19 @@ from stretto.simulation.joined.training import COUNTING, ROUNDING, ToySteps
 
 ONE_MACHINE: Final = "so the model is that of one machine"
 ROUNDED: Final = "so the training is that of one machine with rounded gradients"
+UNDIVIDED: Final = "one machine has made"
 _ROUGH: Final = "some samples replaced others"
 
 
 def check_shared_steps(text: str, observer: Observer, final: ToyCommand, toy: ToySteps, faults: int) -> None:
     """Raise :class:`InvariantError` if a claim is not true, or if this number of faults has cost too much."""
-    line = re.search(r"have shared (\d+) steps(?:, and have missed .*?([\d.]+)% of the work)?.*", text)
+    line = re.search(r"(?:have shared|have made|has made) (\d+) steps(?:, and have missed .*?([\d.]+)% of the work)?.*", text)
     if line is None:
         raise InvariantError("the last lines have no tally")
     if not faults and (line[2] or _ROUGH in text or "not quite" in text):
         raise InvariantError(f"nothing has failed, but the machines {line[0]}")
-    if (ONE_MACHINE in text or ROUNDED in text) and not observer.has_begun_anew:
+    is_undivided = UNDIVIDED in text and "not quite" not in line[0]
+    if (is_undivided or ONE_MACHINE in text or ROUNDED in text) and not observer.has_begun_anew:
         _check_model_of_one_machine(observer, final, toy)
     if not faults and (deviation := observer.snapshots[-1].state.all_reduce.deviation):
         raise InvariantError(f"nothing has failed, but the run has found {deviation.cause.name}")

@@ -21,7 +21,7 @@ from stretto.hooks.messages.rounds import StepParts, Work
 from stretto.hooks.shared.assignments import StepAssignment
 from stretto.hooks.shared.tiles import Precision
 from stretto.hooks.step.values import EpochProgress
-from stretto.joined.protocol.status import Report
+from stretto.joined.protocol.status import Effort, Report
 from stretto.simulation.joined import buckets
 from stretto.simulation.joined.command import PARAMETERS, START_SECONDS, Pauses, ToyCommand
 from stretto.simulation.joined.disk import Checkpoint
@@ -30,6 +30,7 @@ from stretto.simulation.joined.training import COUNTING, ROUNDING, Step, ToyStep
 _CHANGES_EVERY: Final = 11
 _LATE_EVERY: Final = 13
 _MEASURED_STEPS: Final = 8
+_TIMED_STEPS: Final = 3
 
 
 class StepLoop:
@@ -49,11 +50,13 @@ class StepLoop:
             self._controller.all_reduce.give_up("the toy")
         self._is_sliced = self._controller.division.cut is not None
         self._read_ahead = toy.read_ahead if self._is_sliced else 0
-        self._loaded: dict[int, StepAssignment] = {}
-        """By step, the assignment by which the loader has cut its slices."""
+        self._loaded: dict[int, StepAssignment | None] = {}
+        """By step, the assignment by which the loader has cut its slices; None for whole batches."""
         self._sizes: dict[int, float] = {}
         """By cell, the sizes of the gradients that this step has accumulated."""
         self._work = deque[Work](maxlen=_MEASURED_STEPS)
+        self._is_work_whole = False
+        self._working = 0.0
         weights = command.weights[:-1]
         self._origin: tuple[float, ...] = 0, zlib.crc32(weights.tobytes()), float(weights.sum()), 1.0
 
@@ -100,7 +103,29 @@ class StepLoop:
         end_of_epoch = step + -step % self._size
         for later in range(step, min(step + self._read_ahead, end_of_epoch) + 1):
             if later not in self._loaded:
-                self._loaded[later] = self._controller.orders.assignment_for(later, self._recipe.micro_batches)
+                is_whole = self._has_first_batches or self._controller.orders.keeps_whole(later)
+                self._loaded[later] = None if is_whole else self._find_assignment(later)
+
+    @property
+    def _has_first_batches(self) -> bool:
+        return self._toy.may_train_alone and not (self._recipe.framework or self._controller.syncs.has_synced)
+
+    def _find_assignment(self, step: int) -> StepAssignment:
+        return self._controller.orders.assignment_for(step, self._recipe.micro_batches)
+
+    def _time_step(self) -> float:
+        """Return the seconds of the step in progress, and note them as the clock of a real rank does."""
+        work = self._controller.work
+        is_whole = work.is_whole and self._controller.syncs.has_synced
+        if is_whole != self._is_work_whole:
+            self._is_work_whole = is_whole
+            self._work.clear()
+        workload = work.workload or 1.0
+        least = self._toy.least_work / self._recipe.micro_batches
+        seconds = max(workload, least) * self._seconds_alone
+        self._work.append(Work(workload, seconds))
+        self._working += seconds
+        return seconds
 
     def _train(self, step: int) -> Pauses:
         controller = self._controller
@@ -109,11 +134,9 @@ class StepLoop:
             counted = controller.begin_step(count).assigned
             indices = [n for i in range(count) for n in controller.work.take_micro_batches(i, ends_step=i == count - 1)]
         else:
-            counted = controller.orders.assignment_for(step, count).micro_batches
+            counted = self._find_assignment(step).micro_batches
             indices = [0]
-        workload = controller.work.workload or 1.0
-        self._work.append(Work(workload, workload * self._seconds_alone))
-        yield self._work[-1].seconds
+        yield self._time_step()
         self._sizes = {}
         self._add_cell(step, counted, sum(self._backward(step, index) for index in indices))
         if controller.after_backward():
@@ -153,10 +176,11 @@ class StepLoop:
         command.weights[-1, command.cells[-1]] += self._training.has_buffer
 
     def _slice(self, step: int, batch: int) -> range:
+        """Of a whole batch that several machines compute, each one's cell stands for its part."""
         size = self._recipe.batch_size
         number = (step - 1) % self._size * self._recipe.micro_batches + batch
         cut = self._controller.division.cut
-        return range(size) if cut is None else cut(self._loaded[step], size, size, number)
+        return range(size) if cut is None else cut(self._loaded[step] or self._find_assignment(step), size, size, number)
 
     def _all_reduce(self, step: int) -> Pauses:
         command = self._command
@@ -179,7 +203,7 @@ class StepLoop:
             offer = offered.to_message(
                 norm=sum(self._sizes.values()), tiles=tiles, overlap=overlap, origin=self._origin, seconds=seconds
             )
-            yield from self._offer(offer)
+            yield from self._offer(replace(offer, can_go_alone=self._has_first_batches))
             factor = controller.on_reduced(offered, command.answer)
             if not (indices := command.answer.recompute):
                 break
@@ -189,7 +213,11 @@ class StepLoop:
             yield seconds
             self._add_cell(step, indices, fraction * controller.work.loss_scale())
         self._origin = ()
-        if not command.answer.is_reduced:
+        if command.answer.is_alone:
+            self._sizes = {}
+            self._add_cell(step, [0], 1.0)
+            self._fill_gradient(1.0, is_summand=False)
+        elif not command.answer.is_reduced:
             self._fill_gradient(factor * offered.fraction, is_summand=True)
 
     def _offer(self, offer: Gradients) -> Pauses:
@@ -211,14 +239,18 @@ class StepLoop:
 
     def _sync(self, *, before_save: bool = False) -> Pauses:
         seconds = fmean([x.seconds for x in self._work] or [self._toy.fast_forward_seconds])
+        command = self._command
+        is_timed = self._is_work_whole and len(self._work) >= _TIMED_STEPS
         report = Report(
-            steps=self._command.new_steps,
+            steps=command.new_steps,
             step_seconds=seconds,
+            effort=Effort(command.global_step - command.start.global_step, self._working, command.waited),
+            whole_seconds=fmean(x.seconds / x.fraction for x in self._work) if is_timed else 0.0,
             data=self._describe_data(),
             work=Work(fmean(x.fraction for x in self._work), seconds) if len(self._work) == _MEASURED_STEPS else None,
             parts=StepParts(self._seconds_alone, 0.0),
         )
-        return self._command.arrive(report, self._training.slots, before_save=before_save)
+        return command.arrive(report, self._training.slots, before_save=before_save)
 
     def _describe_data(self) -> DataState:
         (epoch, before) = divmod(self._command.global_step - 1, self._size)

@@ -24,6 +24,7 @@ ROUNDING: Final = 1e-4
 """A cell with less than this is empty."""
 _EXACT: Final = f"streaming_diloco({MIN_INTERVAL}, {FRAGMENTS}, 0, outer=mean, codec=identity)"
 _COLUMNS: Final = 8
+_PROBED_NUMEL: Final = 1 << 18
 _EARLY_BUCKETS: Final = 2
 _MAX_COPIES: Final = 4
 _SPARE_SCRIPTS: Final = 8
@@ -57,6 +58,9 @@ class ToySteps:
         planned_steps: the length that it tells the run; 0 for none. It stops early, as only long ones change modes.
         divide: the value of ``--divide``.
         saves_only_weights: whether it begins with its first step again when it resumes.
+        may_train_alone: whether the run may leave machines out. A plain loop then has whole first batches.
+        least_work: the part of a whole step's time that even the smallest slice takes.
+        is_probed: whether its gradients are so large that the machines probe their link before the first all-reduce.
     """
 
     recipe: Recipe
@@ -69,6 +73,9 @@ class ToySteps:
     planned_steps: int = 1_000_000
     divide: str = "steps"
     saves_only_weights: bool = False
+    may_train_alone: bool = False
+    least_work: float = 0.0
+    is_probed: bool = False
 
     @property
     def samples(self) -> int:
@@ -123,7 +130,10 @@ class ToyTraining:
     @property
     def tiles(self) -> TileLayout:
         """Each bucket is a matrix, in which each cell fills a row."""
-        return tuple((Tiles(len(range(self.cells)[cells]), _COLUMNS),) for cells in self.bucket_cells)
+        columns = _COLUMNS
+        if self.shared and self.shared.is_probed:
+            columns *= _PROBED_NUMEL // (_COLUMNS * self.cells) + 1
+        return tuple((Tiles(len(range(self.cells)[cells]), columns),) for cells in self.bucket_cells)
 
     @property
     def slots(self) -> list[Slot]:
@@ -136,6 +146,7 @@ class ToyTraining:
             strategy=self.strategy,
             last_step=None if self.is_divided else self.steps_of(0),
             divide=self.shared.divide if self.shared else "epochs",
+            may_train_alone=self.shared is not None and self.shared.may_train_alone,
         )
         strategy = _EXACT if self.is_exact and (self.strategy is None or options.gradient_bits) else ""
         return RunConfig(options=options, machines=len(self.shares), strategy=strategy)
@@ -184,6 +195,31 @@ def draw_shared_training(rng: random.Random, machines: int, seconds: float) -> T
         is_large=rng.random() < 0.05,
         saves_every=rng.choice((0, 0, 0, 7, 12)),
         shared=shared,
+    )
+
+
+def draw_default_training(rng: random.Random, machines: int, seconds: float) -> ToyTraining:
+    """The same without any option, so that one machine may train alone. It would take about twice as long."""
+    steps = rng.randint(48, 96)
+    epochs = rng.randint(1, 3)
+    step_seconds = 2 * seconds / steps
+    shared = _draw_steps(rng, machines, step_seconds, may_hide=False)
+    if rng.random() < 0.3:
+        shared = replace(shared, recipe=Recipe(batch_size=8, slices=8), recomputes=False, is_probed=True)
+    return ToyTraining(
+        shares=(0,) * machines,
+        batches=(steps // epochs,) * machines,
+        step_seconds=tuple(step_seconds * rng.choice((1, 1, 0.5, 2)) for _ in range(machines)),
+        epochs=epochs,
+        has_buffer=rng.random() < 0.15,
+        saves_every=rng.choice((0, 0, 0, 7, 12)),
+        shared=replace(
+            shared,
+            may_train_alone=True,
+            divide="auto",
+            least_work=rng.choice((0.0, 1.0, 1.0)),
+            planned_steps=rng.choice((steps, 1000, 1_000_000)),
+        ),
     )
 
 
