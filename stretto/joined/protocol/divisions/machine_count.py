@@ -94,7 +94,7 @@ class MachineCount:
         """What has not been measured is taken at its best."""
         own = state.all_reduce
         times = state.use.times
-        alone = step_times.time_alone(times, self._active)
+        alone = step_times.time_alone(state, times, self._active)
         fraction = find_workloads(self._data.recipe, self._data.division, machines)[1]
         seconds = own.seconds or dict.fromkeys((EXACT, LEAST_BITS), 0.0)
         if own.timings:
@@ -157,7 +157,8 @@ class MachineCount:
         state = _update(state, needs_timing=False, is_apart=False)
         if is_slower and self._can_stop_others(state):
             comparison = self._compare(state, costs, shared)
-            state = _update(state, chosen=self._find_fastest(state), comparison=comparison, avoids_local_steps=True)
+            fastest = step_times.find_fastest(state, times, self._active)
+            state = _update(state, chosen=fastest.machine, comparison=comparison, avoids_local_steps=True)
             return apply(state, events.LinkRecovered())
         if was_apart and costs.shared < costs.alone < costs.with_all_reduce:
             slowdown = costs.with_all_reduce / costs.computing
@@ -205,15 +206,6 @@ class MachineCount:
         settled = (ReplicaState.ACTIVE, ReplicaState.SPARE)
         running = [status for status in self._statuses if status.state != "failed"]
         return len(self._active) > 1 or all(state.of(status.machine).state in settled for status in running)
-
-    def _find_fastest(self, state: RunState) -> int:
-        """Prefer the leader, which has the files. A script that has replayed more than that one may lack its past."""
-        whole = state.use.times.whole
-        machines = [one.machine for one in self._active]
-        leader = min(machines, key=lambda machine: (machine != state.leader, state.of(machine).admitted_at, machine))
-        rivals = [m for m in machines if m in whole and state.of(m).admitted_at <= state.of(leader).admitted_at]
-        fastest = min(rivals, key=whole.__getitem__, default=leader)
-        return fastest if leader in whole and trade_offs.is_clear_gain(whole[leader], whole[fastest]) else leader
 
 
 def _update(state: RunState, **changes: Any) -> RunState:

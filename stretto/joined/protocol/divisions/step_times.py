@@ -11,7 +11,7 @@ from stretto.hooks.shared.recipes import BATCHES
 from stretto.joined.protocol.machine_use import StepTimes, Window
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Participant, Report
-from stretto.joined.protocol.trade_offs import count_steps_in_epoch
+from stretto.joined.protocol.trade_offs import count_steps_in_epoch, is_clear_gain
 
 WINDOWS: Final = 2
 """The quickest of so many tells the time of a shared step. Another one may have waited for a lost machine."""
@@ -31,10 +31,26 @@ def measure(state: RunState, active: Sequence[Participant]) -> StepTimes:
     return _time_shared_steps(state, times, active)
 
 
-def time_alone(times: StepTimes, active: Sequence[Participant]) -> float:
-    """Return the seconds of a step on the fastest machine, with the evaluations that others spare it; 0 if unknown."""
-    efforts = {one.machine: one.report.effort for one in active if one.machine in times.whole}
-    return min((times.whole[machine] + x.spared / max(1, x.steps) for machine, x in efforts.items()), default=0.0)
+def find_fastest(state: RunState, times: StepTimes, active: Sequence[Participant]) -> Participant:
+    """Return the script that would train alone. The leader is preferred, since it has the files."""
+    since = {one.machine: state.of(one.machine).admitted_at for one in active}
+    leader = min(active, key=lambda one: (one.machine != state.leader, since[one.machine], one.machine))
+    whole = times.whole
+    if leader.machine not in whole:
+        return leader
+    rivals = [one for one in active if one.machine in whole]
+    if state.sharing.has_own_loop:  # One that has replayed more than the leader may lack its past.
+        rivals = [one for one in rivals if since[one.machine] <= since[leader.machine]]
+    fastest = min(rivals, key=lambda one: whole[one.machine])
+    return fastest if is_clear_gain(whole[leader.machine], whole[fastest.machine]) else leader
+
+
+def time_alone(state: RunState, times: StepTimes, active: Sequence[Participant]) -> float:
+    """Return the seconds of that script's step, with the evaluations that others spare it; 0 if unknown."""
+    one = find_fastest(state, times, active)
+    if one.machine not in times.whole:
+        return 0.0
+    return times.whole[one.machine] + one.report.effort.spared / max(1, one.report.effort.steps)
 
 
 def _time_whole_step(report: Report) -> float:
@@ -61,7 +77,7 @@ def _time_shared_steps(state: RunState, times: StepTimes, active: Sequence[Parti
         return times
     seconds = report.work.seconds + (now.waiting - begun.waiting) / steps
     times = replace(times, window=now, shared=(*times.shared, seconds)[-WINDOWS:])
-    if not (alone := time_alone(times, active)):
+    if not (alone := time_alone(state, times, active)):
         return times
     computing = max(one.report.work.seconds for one in active if one.report.work) / alone
     lost = max(0.0, times.lost + steps * (seconds - alone))
