@@ -204,7 +204,8 @@ class MachineCount:
         if (obstacle := state.all_reduce.obstacle) is not None and obstacle.cause is not Cause.SLOW_LINK:
             return False
         settled = (ReplicaState.ACTIVE, ReplicaState.SPARE)
-        running = [status for status in self._statuses if status.state != "failed"]
+        # A script that has failed since the last round is about to start again.
+        running = [s for s in self._statuses if s.state != "failed" or state.of(s.machine).round == state.round]
         return len(self._active) > 1 or all(state.of(status.machine).state in settled for status in running)
 
 
