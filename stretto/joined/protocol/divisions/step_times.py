@@ -7,6 +7,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from stretto.hooks.shared.assignments import assignment_at
 from stretto.hooks.shared.recipes import BATCHES
 from stretto.joined.protocol.machine_use import StepTimes, Window
 from stretto.joined.protocol.run_state import RunState
@@ -26,8 +27,6 @@ def measure(state: RunState, active: Sequence[Participant]) -> StepTimes:
         times = replace(times, whole=whole, timed_at=step)
     if not state.use.exchanges:
         return replace(times, shared=(), window=Window(), lost=0.0)
-    if any(assignment.is_whole for assignment in state.sharing.assignments[-1:]):
-        return replace(times, window=replace(times.window, steps=0))
     return _time_shared_steps(state, times, active)
 
 
@@ -70,7 +69,7 @@ def _time_shared_steps(state: RunState, times: StepTimes, active: Sequence[Parti
     now = Window(conditions, report.effort.steps, report.effort.waiting)
     if begun.conditions != conditions or begun.steps > now.steps:
         return replace(times, window=now, shared=())
-    if not begun.steps:
+    if _has_whole_batches(state, active[0].global_step):
         return replace(times, window=now)
     steps = now.steps - begun.steps
     if report.work is None or steps < max(_LEAST_STEPS, 0 if own.until is None else state.cadence.interval):
@@ -79,6 +78,14 @@ def _time_shared_steps(state: RunState, times: StepTimes, active: Sequence[Parti
     times = replace(times, window=now, shared=(*times.shared, seconds)[-WINDOWS:])
     if not (alone := time_alone(state, times, active)):
         return times
+    times = replace(times, lost=max(0.0, times.lost + steps * (seconds - alone)))
+    if len(times.shared) < WINDOWS:  # (the first slices may warm up)
+        return times
     computing = max(one.report.work.seconds for one in active if one.report.work) / alone
-    lost = max(0.0, times.lost + steps * (seconds - alone))
-    return replace(times, computing=computing, workers=len(active), lost=lost)
+    return replace(times, computing=computing, workers=len(active))
+
+
+def _has_whole_batches(state: RunState, step: int) -> bool:
+    """They go on after their timing, for as many steps as the loaders have read ahead."""
+    assignments = state.sharing.assignments
+    return assignments[-1].is_whole or assignment_at(assignments, step).is_whole
