@@ -19,7 +19,7 @@ from stretto.joined.protocol.divisions import step_times
 from stretto.joined.protocol.divisions.balancing import find_workloads
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.layout import count_weights
-from stretto.joined.protocol.machine_use import Comparison
+from stretto.joined.protocol.machine_use import Comparison, MachineUse
 from stretto.joined.protocol.replicas import ReplicaState
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Participant, Status
@@ -39,6 +39,11 @@ _PATIENCE_SECONDS: Final = 60.0
 _PAUSE_SECONDS: Final = 120.0
 """The least time between two looks at the link. It doubles with each call of the spares, up to a limit."""
 _MAX_DOUBLINGS: Final = 5
+# Steps that have grown by these factors are a reason to look at the link, and to try the slices again.
+_LONGER_STEPS: Final = 1.2
+_OTHER_STEPS: Final = 2.0
+_DOUBT_SECONDS: Final = 1800.0
+"""Slices are also tried again after so much training. That doubles with each call of the spares."""
 _TRYING: Final = 0.02
 """The part of the time that copies for the spares may take, if all their calls are in vain."""
 
@@ -48,9 +53,14 @@ def needs_probe(config: RunConfig, state: RunState, statuses: Sequence[Status]) 
     use = state.use
     if use.trainer not in use.times.whole or use.calls_spares or len(statuses) == 1 or not config.may_train_alone:
         return False
+    return state.global_step >= use.comparison.expires or _has_changed(use, len(statuses), _LONGER_STEPS)
+
+
+def _has_changed(use: MachineUse, machines: int, factor: float) -> bool:
+    """Return whether machines have come since the last comparison, or the steps have grown by this factor."""
     before = use.comparison
-    has_longer_steps = trade_offs.is_clear_gain(use.times.whole[use.trainer], before.alone)
-    return state.global_step >= before.expires or len(statuses) > before.machines or has_longer_steps
+    whole = 0.0 if use.trainer is None else use.times.whole[use.trainer]
+    return machines > before.machines or whole >= factor * before.alone
 
 
 class MachineCount:
@@ -127,6 +137,8 @@ class MachineCount:
         return _update(state, comparison=replace(before, machines=min(before.machines, len(self._statuses))))
 
     def _review_spares(self, state: RunState) -> RunState:
+        if self._doubts_slices(state):
+            state = _update(state, times=replace(state.use.times, computing=0.0))
         costs = self._find_costs(state, len(self._statuses))
         state = _update(state, comparison=self._compare(state, costs, costs.shared))
         gains = trade_offs.is_worth_calling_spares(costs.alone, costs.shared, costs.steps_left, costs.copy_seconds)
@@ -135,6 +147,11 @@ class MachineCount:
         return _update(
             state, calls_spares=True, calls=state.use.calls + 1, avoids_local_steps=not costs.allows_local_steps
         )
+
+    def _doubts_slices(self, state: RunState) -> bool:
+        """Return whether their measured time may be that of other steps, other machines or a passing load."""
+        is_old = self._active[0].report.effort.working > _DOUBT_SECONDS * (1 << state.use.calls)
+        return is_old or _has_changed(state.use, len(self._statuses), _OTHER_STEPS)
 
     # While all machines train
 
