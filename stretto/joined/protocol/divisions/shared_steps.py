@@ -193,7 +193,8 @@ class SharedSteps:
         use = replace(use, is_undivided=is_undivided, is_apart=use.is_apart and not has_admitted)
         if assigned == {use.chosen} and self.sync_mode(state).is_synchronous:
             return replace(use, trainer=use.chosen, has_trained=True, chosen=None)
-        if assigned == {use.trainer}:  # A spare that has caught up and gets no work is stopped again.
+        # A spare that has caught up and gets no work is stopped again, unless the next round would call it back.
+        if assigned == {use.trainer} and (self._config.may_train_alone or len(ready) == 1):
             return replace(use, has_trained=True, calls_spares=use.calls_spares and len(ready) == 1)
         return replace(use, trainer=None, has_trained=False, calls_spares=False) if assigned else use
 
