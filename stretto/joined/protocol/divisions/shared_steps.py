@@ -376,7 +376,16 @@ def _find_ready(state: RunState, statuses: Sequence[Status], plan: Plan, active:
         # A script can take only the state of optimizers that it has. If no other trains, it must come all the way.
         since = (one.report.optimizers_since for one in plan.participants if one.machine in active)
         earliest = max(earliest, max(since, default=global_step))
-    return [one for one in plan.participants if one.machine in active or one.global_step >= earliest]
+    near = {one.machine for one in plan.participants if one.global_step >= earliest}
+    if active:
+        near -= {one.machine for one in plan.participants if _has_loaded_own_work(state, one, global_step)}
+    return [one for one in plan.participants if one.machine in active | near]
+
+
+def _has_loaded_own_work(state: RunState, one: Participant, global_step: int) -> bool:
+    """A restarted script may have cut batches before it knew the part that its machine still has in them."""
+    loaded = one.global_step + one.report.data.read_ahead
+    return loaded > global_step and state.sharing.work(one.machine, global_step, loaded) > 0
 
 
 def _can_admit(state: RunState, statuses: Sequence[Status], plan: Plan) -> bool:
