@@ -500,6 +500,7 @@ class Machine:
         before = data_checks.remember_datasets(self.state, participants)
         before = self._link.look_for_recovery(before, participants)
         if needs_probe(self._weights.config, before, statuses):
+            before = apply(before, events.DelayMeasured(self._start.measure_delay()))
             before = self._link.measure(before, count_weights(self._weights.slots))
         self.state = self._disk.advance(lambda: self._rounds.run(before, statuses, participants, self._sync_points))
         if self.state.use.is_spare(self._share):

@@ -52,9 +52,9 @@ class Start:
         self._weights.publish(
             replace(config, options=options, shares=sizes, has_given_shares=is_given, fills_shares=True)
         )
-        return apply(RunState(), events.DelayMeasured(self._measure_delay()))
+        return apply(RunState(), events.DelayMeasured(self.measure_delay()))
 
-    def _measure_delay(self) -> float:
+    def measure_delay(self) -> float:
         begun = self._host.now()
         for _ in range(_TIMED_GATHERS):
             gather(self._group, 0, int)

@@ -88,7 +88,7 @@ def test_a_seed_determines_the_run():
     ("target", "planted", "kinds", "finding"),
     [
         ("sync_points.SyncPoints.correct_later", lambda *_: None, [], "no sum of steps"),
-        ("start.Start._measure_delay", lambda self: self._host.now(), [], "different states: delay"),
+        ("start.Start.measure_delay", lambda self: self._host.now(), [], "different states: delay"),
         ("rounds.judge_updates", lambda plan, _: plan, ["nan"], "no sum of steps"),
         ("attendance.find_stalled", lambda *_: [], ["hang"], "did not end"),
         ("machine._STEPPING_SECONDS", 0.0, ["hang"], "without a pause"),
