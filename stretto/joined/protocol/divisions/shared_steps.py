@@ -191,7 +191,9 @@ class SharedSteps:
         newest = sharing.assignments[-1]
         is_undivided = use.is_undivided and (newest.is_whole or len(newest.workers) == 1)
         use = replace(use, is_undivided=is_undivided, is_apart=use.is_apart and not has_admitted)
-        if assigned == {use.chosen} and self.sync_mode(state).is_synchronous:
+        # Only an all-reduce counts what the slices that are already loaded lack after a loss.
+        has_loaded_slices = any(newest.start > one.global_step + 1 for one in ready if one.machine == use.chosen)
+        if assigned == {use.chosen} and self.sync_mode(state).is_synchronous and not has_loaded_slices:
             return replace(use, trainer=use.chosen, has_trained=True, chosen=None)
         # A spare that has caught up and gets no work is stopped again, unless the next round would call it back.
         if assigned == {use.trainer} and (self._config.may_train_alone or len(ready) == 1):
