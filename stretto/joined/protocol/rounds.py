@@ -104,16 +104,11 @@ class Rounds:
         may_skip = is_all_reduced and use.trainer == plan.state.use.trainer and may_only_compare(plan, statuses)
         if may_skip and self._are_weights_equal(plan, statuses, own):
             return self._run_without_weights(state, plan, statuses, own)
-        if use.is_apart and plan.is_exact and _sends_weights(plan, statuses):
-            plan = self._follow_first_script(plan, statuses, own)
+        unites_scripts = use.is_apart and plan.is_exact and _sends_weights(plan, statuses)
+        if unites_scripts and not self._are_weights_equal(plan, statuses, own):
+            plan = plan.after(events.OptimizersParted())
         after = self._run_full(state, plan, statuses, new, own)
         return apply(state, events.UseUpdated(use)) if after is None else after
-
-    def _follow_first_script(self, plan: Plan, statuses: Sequence[Status], own: SyncPoints | None) -> Plan:
-        """Scripts that have trained apart may differ, as by a GPU's order of sums. All get the state of one."""
-        if not self._are_weights_equal(plan, statuses, own):
-            plan = plan.after(events.OptimizersParted())
-        return dataclasses.replace(plan, written=dict(islice(plan.written.items(), 1)))
 
     def _call_together(self, state: RunState, plan: Plan, offers: Sequence[Status], own: SyncPoints | None) -> int:
         """Bring the scripts to the same place. Return the new ``RunState.calls``, or 0 if they are all there."""
@@ -168,7 +163,7 @@ class Rounds:
     def _run_full(
         self, state: RunState, plan: Plan, statuses: Sequence[Status], new: NewSlots, own: SyncPoints | None
     ) -> RunState | None:
-        """Return None if the only script that trains is lost meanwhile. The run then goes back to its last copy."""
+        """Return None if the only sender is lost meanwhile. Another script then sends, or the run resumes a copy."""
         mode = self._mode(state)
         has_trainer = state.use.trainer is not None or plan.state.use.trainer is not None
         has_updates = bool(plan.weights)
@@ -185,12 +180,15 @@ class Rounds:
                 return self._abandon(own)
             plan = judge_updates(mode.check_updates(plan, norms), norms)
 
-        if has_updates and (plan.has_whole_steps or has_trainer) and plan.is_exact:
+        has_one_sender = has_updates and (plan.has_whole_steps or has_trainer) and plan.is_exact
+        if has_one_sender:
+            # Scripts that have trained apart may differ, as by a GPU's order of sums. All get the state of one.
+            plan = dataclasses.replace(plan, written=dict(islice(plan.written.items(), 1)))
             self._weights.skip_round()  # (until the weights of this round have come)
         if _sends_weights(plan, statuses):
             after, is_together = self._exchange(state, plan, statuses, scope.fragments, own)
             if self._weights.skipped_rounds and not plan.has_diverged:
-                if state.use.trainer is None:
+                if state.use.trainer is None and not has_one_sender:
                     raise NetworkError(_WEIGHTS_LOST)
                 return self._abandon(own)
         else:
