@@ -14,6 +14,8 @@ from itertools import islice
 from statistics import median
 from typing import Final
 
+from msgspec.structs import replace
+
 from stretto.errors import NetworkError, StrettoError
 from stretto.joined.protocol import agreement, events
 from stretto.joined.protocol.divisions import Division, division_of
@@ -108,7 +110,7 @@ class Rounds:
         if unites_scripts and not self._are_weights_equal(plan, statuses, own):
             plan = plan.after(events.OptimizersParted())
         after = self._run_full(state, plan, statuses, new, own)
-        return apply(state, events.UseUpdated(use)) if after is None else after
+        return apply(state, events.UseUpdated(replace(use, calls_spares=False))) if after is None else after
 
     def _call_together(self, state: RunState, plan: Plan, offers: Sequence[Status], own: SyncPoints | None) -> int:
         """Bring the scripts to the same place. Return the new ``RunState.calls``, or 0 if they are all there."""
@@ -176,9 +178,11 @@ class Rounds:
         plan = dataclasses.replace(plan, steps=scope.steps)
         if scope.needed:
             norms = self._take_updates(plan, scope.needed, new, own, is_alone=has_trainer)
-            if has_trainer and has_updates and not norms:
-                return self._abandon(own)
             plan = judge_updates(mode.check_updates(plan, norms), norms)
+            is_lost = has_updates and not norms
+            would_admit_old_weights = plan.has_diverged and bool(plan.admitted)
+            if has_trainer and (is_lost or would_admit_old_weights):
+                return self._abandon(own)
 
         has_one_sender = has_updates and (plan.has_whole_steps or has_trainer) and plan.is_exact
         if has_one_sender:
