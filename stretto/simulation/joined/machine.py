@@ -75,7 +75,7 @@ class _WatchedModel(Model):
         if exchange.is_exact:
             if not self._has_own_weights:
                 self.observer.after_exact_exchange(name, before, self.copy_shared())
-            self._has_own_weights = False
+            self._has_own_weights &= self.skipped_rounds > 0
         else:
             self.observer.after_exchange(name, before, self.copy_shared(), len(members - set(self._agent.members.uids)))
         return is_together

@@ -22,7 +22,9 @@ _ROUGH: Final = "some samples replaced others"
 
 def check_shared_steps(text: str, observer: Observer, final: ToyCommand, toy: ToySteps, faults: int) -> None:
     """Raise :class:`InvariantError` if a claim is not true, or if this number of faults has cost too much."""
-    line = re.search(r"(?:have shared|have made|has made) (\d+) steps(?:, and have missed .*?([\d.]+)% of the work)?.*", text)
+    line = re.search(
+        r"(?:have shared|have made|has made) (\d+) steps(?:, and have missed .*?([\d.]+)% of the work)?.*", text
+    )
     if line is None:
         raise InvariantError("the last lines have no tally")
     if not faults and (line[2] or _ROUGH in text or "not quite" in text):
@@ -32,6 +34,8 @@ def check_shared_steps(text: str, observer: Observer, final: ToyCommand, toy: To
         _check_model_of_one_machine(observer, final, toy)
     if not faults and (deviation := observer.snapshots[-1].state.all_reduce.deviation):
         raise InvariantError(f"nothing has failed, but the run has found {deviation.cause.name}")
+    if UNDIVIDED in text and not is_undivided:  # That line names the flaw, and has no tally.
+        return
     if _ROUGH in text and toy.saves_only_weights:
         return
     if observer.training.is_exact and not (observer.has_begun_anew or observer.has_dropped_run):

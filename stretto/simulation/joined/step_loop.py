@@ -180,7 +180,9 @@ class StepLoop:
         size = self._recipe.batch_size
         number = (step - 1) % self._size * self._recipe.micro_batches + batch
         cut = self._controller.division.cut
-        return range(size) if cut is None else cut(self._loaded[step] or self._find_assignment(step), size, size, number)
+        return (
+            range(size) if cut is None else cut(self._loaded[step] or self._find_assignment(step), size, size, number)
+        )
 
     def _all_reduce(self, step: int) -> Pauses:
         command = self._command

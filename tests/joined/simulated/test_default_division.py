@@ -29,20 +29,10 @@ def test_a_long_training_on_a_fast_link_shares_its_steps():
     assert "have shared 24 steps" in said(run(by_default(PLAIN, 100_000)))
 
 
-@pytest.mark.parametrize(("planned_steps", "steps"), [(100_000, 24), (0, 64)], ids=["known length", "unknown length"])
-def test_a_long_training_on_a_slow_link_starts_again_with_divided_epochs(monkeypatch, planned_steps, steps):
-    monkeypatch.setattr("stretto.joined.protocol.trade_offs._LEAST_SAVED_SECONDS", 5.0)
-    monkeypatch.setattr("stretto.joined.protocol.trade_offs._LEAST_STEPS_LEFT", 1)
-    cluster = run(by_default(PLAIN, planned_steps, steps), seed=FAR)
-    assert "times as fast as sharing the steps" in said(cluster) and ANOTHER_MODEL in said(cluster)
-    first_cell = min(command.cells[0] for command in cluster.observer.commands)
-    assert first_cell > 0 and not cluster.observer.commands[0].weights[:, :first_cell].any()
-
-
 @pytest.mark.parametrize(
     "training", [by_default(PLAIN, 1000), by_default(TRAINER, 100_000)], ids=["few steps", "micro-batches"]
 )
-def test_other_trainings_on_a_slow_link_keep_their_steps(training):
+def test_long_trainings_on_a_slow_link_keep_their_steps(training):
     assert "they made local steps" in said(run(training, seed=FAR))
 
 

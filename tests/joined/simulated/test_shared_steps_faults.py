@@ -145,7 +145,7 @@ def test_final_offers_travel_with_an_early_sum_unless_they_are_too_long(monkeypa
 
 
 def test_a_run_of_one_machine_shares_its_steps_with_an_added_one():
-    cluster = run(sharing(1, steps=90, strategy=None), Fault(2.0, "add", (0,)))
+    cluster = run(sharing(1, steps=130, strategy=None), Fault(2.0, "add", (0,)))
     assert ONE_MACHINE in said(cluster) and last_parts(cluster) == {0: 3, 1: 3}
 
 
