@@ -4,10 +4,15 @@ import ast
 import copy
 import os
 import random
+import shutil
 import signal
+import subprocess
 import sys
+import time
+from contextlib import suppress
 from pathlib import Path
 
+import psutil
 import pytest
 import torch
 from support import forked
@@ -18,6 +23,7 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.utils.data import DataLoader
 
 from stretto.hooks.shared.torch_internals import innermost_dispatch_mode
+from stretto.joined.backup.buckets import read_backups
 from stretto.joined.machine.script import RunningScript
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
@@ -48,6 +54,9 @@ class Model(nn.Module):
 
 
 def crash_once(step, crashes):
+    if step >= int(os.environ.get("LOST_AT", sys.maxsize)):
+        Path("is-lost").touch()
+        time.sleep(1)  # The test takes the machine away in one of the next steps.
     if step in crashes and not (mark := Path(f"crashed-{step}")).exists():
         os.mkfifo(mark)  # (no hook follows that)
         os.kill(os.getpid(), signal.SIGKILL)
@@ -192,8 +201,57 @@ def test_an_error_that_comes_back_ends_the_run(join, options, restarts):
     assert ended.code == 1 and ended.said.count(RESTART) == restarts and "AssertionError" in ended.said
 
 
+@pytest.mark.proof
+@pytest.mark.parametrize(("loop", "package"), [("plain", "torch"), ("trainer", "transformers"), ("lightning",) * 2])
+def test_the_same_command_outlives_three_losses_of_its_machine_and_its_disk(tmp_path, loop, package):
+    """The second loss comes without a notice, so that only a regular backup is left."""
+    pytest.importorskip(package)
+    bucket, disk = tmp_path / "bucket", tmp_path / "disk"
+    script = [sys.executable, __file__, loop]
+    command = [sys.executable, "-m", "stretto.cli", "join", f"--backup=file://{bucket}", "--", *script, "0"]
+    environ = os.environ | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path)), "OMP_NUM_THREADS": "1"}
+    subprocess.run([*script, "alone"], cwd=tmp_path, env=environ, check=True)
+    saved = 0
+    for step, has_notice in [(11, True), (22, False), (63, True), (None, None)]:
+        shutil.rmtree(disk, ignore_errors=True)
+        disk.mkdir()
+        own = {"XDG_STATE_HOME": str(disk / "state"), "LOST_AT": str(step or sys.maxsize)}
+        with (disk / "said").open("w") as log:
+            job = subprocess.Popen(command, cwd=disk, env=environ | own, stdout=log, stderr=log)
+        try:
+            while job.poll() is None and not (disk / "is-lost").exists():
+                time.sleep(0.05)
+            while job.poll() is None and not has_notice and step_in(bucket) <= saved:
+                time.sleep(0.05)
+            if has_notice:
+                job.terminate()
+                job.wait()
+        finally:
+            cut_power(job)
+            print(said := (disk / "said").read_text())
+        assert not saved or f"continues from its saved state, after step {saved}\n" in said
+        assert step is None or saved < step_in(bucket) < 80
+        saved = step_in(bucket)
+    assert job.returncode == 0 and "after 80 steps. It matches" in said
+    torch.testing.assert_close(torch.load(disk / "0.pt"), torch.load(tmp_path / "alone.pt"), rtol=0, atol=0)
+
+
+def step_in(bucket):
+    return max((backup.global_step for backup in read_backups(f"file://{bucket}")), default=0)
+
+
+def cut_power(job):
+    """All processes stop before any ends, so that none can react."""
+    processes = [top := psutil.Process(job.pid), *top.children(recursive=True)] if job.poll() is None else []
+    for number in (signal.SIGSTOP, signal.SIGKILL):
+        for process in processes:
+            with suppress(psutil.NoSuchProcess):
+                process.send_signal(number)
+    job.wait()
+
+
 if __name__ == "__main__":
-    if sys.argv[2] != "alone":
+    if sys.argv[2] != "alone" and "FORKED" in os.environ:
         from stretto.hooks.install import install
 
         install()  # (a fork runs no sitecustomize)
