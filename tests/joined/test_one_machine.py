@@ -127,6 +127,22 @@ def lightning(model, data, crashes):
     Trainer(max_epochs=4, accelerator="cpu", **quiet).fit(task, DataLoader(data, 8, shuffle=True))
 
 
+def accelerated(model, data, crashes):
+    from accelerate import Accelerator
+
+    accelerator = Accelerator(cpu=True)
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    model, optimizer, loader = accelerator.prepare(model, optimizer, DataLoader(data, 8, shuffle=True))
+    losses = []
+    for x in (x for _ in range(4) for x in loader):
+        optimizer.zero_grad()
+        accelerator.backward(loss := model(x)["loss"])
+        optimizer.step()
+        losses.append(loss.item())
+        crash_once(len(losses), crashes)
+    return losses
+
+
 def train(loop, machine, crashes=(), **arguments):
     torch.manual_seed(0)
     random.seed(0)
@@ -248,6 +264,11 @@ def cut_power(job):
             with suppress(psutil.NoSuchProcess):
                 process.send_signal(number)
     job.wait()
+
+
+def test_a_loop_around_accelerate_logs_the_true_loss_of_the_saved_step(join):
+    pytest.importorskip("accelerate")
+    compare(join, "accelerated", (53,))
 
 
 if __name__ == "__main__":

@@ -96,6 +96,7 @@ class AccelerateAdapter:
         replace(kind, "__init__", self._construct)
         replace(kind, "_do_sync", self._accumulate)
         replace(kind, "backward", self._backward)
+        replace(kind, "backward", self._record_loss)
         replace(module.AcceleratedOptimizer, "step", self._step)
         replace(kind, "unscale_gradients", self._reduce_first)  # (Accelerate's clipping calls it)
         asks = kind.sync_gradients
@@ -117,6 +118,11 @@ class AccelerateAdapter:
             self._context.data.on_recipe(Recipe(framework=_NAME, micro_batches=batches))
         elif self._is_sharing and not self._is_in_loop:
             self._sampler = _LATER_SAMPLER
+
+    def _record_loss(self, original: Callable[..., Any], accelerator: Any, /, loss: Any, **kwargs: Any) -> Any:
+        result = original(accelerator, loss, **kwargs)
+        self._context.rank.past.on_loss(loss)
+        return result
 
     # The first step
 

@@ -25,6 +25,7 @@ from ..script.rank import Rank
 from ..shared.features import Feature
 from ..shared.shortcuts import SKIPPING
 from ..shared.torch_internals import count_ranks
+from ..shared.unrecorded import unrecorded
 from .averages import AverageWatch
 from .batches import SkippedBatches
 from .copies import WeightCopies, find_storage
@@ -32,7 +33,7 @@ from .mode import Mode
 from .output import RepeatedOutput
 from .reads import Reads
 from .record import BATCH_SIZES, BEGUN_AT, LOSSES, Recorder
-from .replay import Replay
+from .replay import WITH_GRADIENT, Replay
 from .saves import SavedModels
 from .skipping import Skipping
 from .snapshots import keep_plateaus, keep_statistics, list_averages
@@ -128,6 +129,11 @@ class LoopPast(Past):
         return (found or {}).get(kind, [])
 
     # The script's events
+
+    def on_loss(self, loss: object) -> None:
+        if self._mode.is_in_loop:
+            with unrecorded:
+                self._reads.on_backward(loss, f"loss{WITH_GRADIENT}")
 
     def _after_update(self) -> None:
         if not self._is_in_lockstep or self._find_position() != self._position:

@@ -103,9 +103,9 @@ class Reads:
                 self._follow_number(_find_kind(name, operand), operand)
         return original(x, other)
 
-    def on_backward(self, loss: object) -> None:
+    def on_backward(self, loss: object, kind: str = LOSSES) -> None:
         """Call it after a backward pass. A script may collect its losses as tensors."""
-        self._follow_number(LOSSES, loss if _is_number(loss) else None)
+        self._follow_number(kind, loss if _is_number(loss) else None)
 
     def _follow_number(self, kind: str, x: Any) -> None:
         """A tracked one may have no value yet. Without one, a stand-in stays a stand-in."""

@@ -28,6 +28,9 @@ class Past:
         """Return the backward passes that a replaying script should make in this step."""
         return 0
 
+    def on_loss(self, loss: object) -> None:
+        """Call it after a framework's backward pass, with the script's loss. PyTorch has seen only a multiple."""
+
     def syncing(self) -> AbstractContextManager[None]:
         """Surround each sync point with it."""
         return nullcontext()
