@@ -143,6 +143,25 @@ def accelerated(model, data, crashes):
     return losses
 
 
+def by_hand(model, data, crashes, resumes=False, varies=False):
+    """It has no loader. If it ``resumes``, its own checkpoint lacks the generators."""
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    first = 0
+    if resumes and Path("last.pt").exists():
+        first, weights, state = torch.load("last.pt")
+        model.load_state_dict(weights)
+        optimizer.load_state_dict(state)
+    for epoch in range(first, 4):
+        for step, indices in enumerate(torch.randperm(160).split(8), 20 * epoch + 1):
+            optimizer.zero_grad()
+            model(data[indices] + torch.rand(step if varies else 3).mean())["loss"].backward()
+            optimizer.step()
+            crash_once(step, crashes)
+        if resumes:
+            torch.save((epoch + 1, model.state_dict(), optimizer.state_dict()), "last.pt")
+    crash_once(81, crashes)
+
+
 def train(loop, machine, crashes=(), **arguments):
     torch.manual_seed(0)
     random.seed(0)
@@ -269,6 +288,16 @@ def cut_power(job):
 def test_a_loop_around_accelerate_logs_the_true_loss_of_the_saved_step(join):
     pytest.importorskip("accelerate")
     compare(join, "accelerated", (53,))
+
+
+def test_a_loop_that_shuffles_by_itself_keeps_its_order(join):
+    assert compare(join, "by_hand", (33, 50, 58)).count(RESTART) == 3
+
+
+@pytest.mark.parametrize("cause", ["varies", "resumes"])
+def test_an_order_that_cannot_be_repeated_is_reported(join, cause):
+    said = join("by_hand", machines=1, file=__file__, shows_all=False, crashes=(58,), **{cause: True}).said
+    assert "the random order of its samples" in said and "It matches" not in said
 
 
 if __name__ == "__main__":

@@ -16,6 +16,7 @@ import torch
 from ..shared.devices import accelerator_in_use
 from ..shared.optional_numpy import HAS_NUMPY, np
 from ..shared.reasons import Cause, because
+from .loop_draws import Gap, LoopDraws
 from .passes import DataProgress, Pass
 from .shards import Seat
 from .watch import Watch
@@ -29,6 +30,7 @@ class ShuffleState:
         self._training = seat.controller.training
         self._progress = progress
         self._watch = watch
+        self.draws = LoopDraws(seat, progress)
 
     def describe(self) -> str:
         if not self._streams.may_keep_orders:
@@ -47,11 +49,17 @@ class ShuffleState:
                 state["drawn_from"] = _to_text(current.order.drawn_from)
         if self._training.is_undivided:
             state["passes"] = [(loader, step, _to_text(x)) for loader, (step, x) in self._streams.passes.items()]
+            gaps = self.draws.gaps.items()
+            state["gaps"] = {key: (gap.step, gap.number, [*map(_to_text, gap.states)]) for key, gap in gaps}
+            state["lacks_gaps"] = self.draws.is_incomplete
         return json.dumps(state, default=lambda array: array.tolist())
 
     def foresee(self, leading: str) -> None:
         """Call it when the state has come, which the script adopts only after its replay."""
-        passes = json.loads(leading).get("passes", ()) if leading else ()
+        state = json.loads(leading or "{}")
+        gaps = {key: _read_gap(*gap) for key, gap in state.get("gaps", {}).items()}
+        self.draws.foresee(gaps, is_incomplete=state.get("lacks_gaps", False))
+        passes = state.get("passes", ())
         later = [one for one in passes if one[1] > self._streams.passes.get(one[0], (-1, None))[0]]
         self._streams.saved_passes = {loader: (step, _from_text(text)) for loader, step, text in later}
 
@@ -77,6 +85,10 @@ class ShuffleState:
         order.redraw(drawn_from)
         if order.digest != before and order.cursor.read > current.discarded + current.drawn:
             self._training.note_deviation(because(Cause.LACKS_STATE, "the batches that its loader had read ahead"))
+
+
+def _read_gap(step: int, number: int, texts: list[str]) -> Gap:
+    return Gap(step, number, [state for state in map(_from_text, texts) if state is not None])
 
 
 def _to_text(state: torch.Tensor) -> str:

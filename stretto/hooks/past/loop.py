@@ -70,7 +70,7 @@ class LoopPast(Past):
         self._averages = AverageWatch(mode, self._copies.is_weight)
         self._batches = SkippedBatches(mode, data)
         self._output = RepeatedOutput(mode)
-        self._calls = StepCalls(mode, rank, self._recorder, self._reads, self._skipping)
+        self._calls = StepCalls(mode, rank, self._recorder, self._reads, self._skipping, data.shuffle.draws)
         self._position = -1
         self._replayed_from: int | None = None  # The step at which the present replay has begun.
         self._has_begun = False
@@ -147,6 +147,11 @@ class LoopPast(Past):
                 self._end_replay()
         elif self._mode.thread is None:
             self._begin_step()
+            self._begin_gap()
+
+    def _begin_gap(self) -> None:
+        if self._mode.thread is not None:
+            self._data.shuffle.draws.begin_gap(replays=self._mode.replays)
 
     def _on_epoch_end(self) -> None:
         if not self._is_in_lockstep and self._is_followed:

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from ..data.loop_draws import LoopDraws
 from ..intercept import points
 from ..intercept.patch import Function, skip
 from ..script.gradients.tiled import parameters_of
@@ -29,7 +30,10 @@ from .stand_ins import mark, unmark
 class StepCalls:
     """The replay's handlers of module calls, ``backward()``, clipping and the ``GradScaler``."""
 
-    def __init__(self, mode: Mode, rank: Rank, recorder: Recorder, reads: Reads, skipping: Skipping) -> None:
+    def __init__(
+        self, mode: Mode, rank: Rank, recorder: Recorder, reads: Reads, skipping: Skipping, draws: LoopDraws
+    ) -> None:
+        self._draws = draws
         self._mode = mode
         self._rank = rank
         self._recorder = recorder
@@ -60,6 +64,8 @@ class StepCalls:
             return proceed(module, *args, **kwargs)
         if is_model and not (has_gradients and module.training):
             self._recorder.on_evaluation()
+        elif is_model and not is_transforming():
+            self._draws.end_gap()
         with unrecorded:
             is_skipped = self._mode.skips_steps or (self._mode.skips and not has_gradients)
             if is_model and is_skipped and not is_transforming():
@@ -82,6 +88,7 @@ class StepCalls:
             mark(stand_ins)
             if self._mode.thread is not None:
                 self._reads.on_backward(loss)
+                self._draws.begin_gap(replays=self._mode.replays)
         return None
 
     def _skip_backward(self, tensors: Any, args: Any, kwargs: Any) -> None:

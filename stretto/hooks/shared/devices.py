@@ -60,10 +60,14 @@ def _side_stream(device: torch.device) -> Any:
     return torch.get_device_module(device).Stream(device, priority=-1)
 
 
+def is_capturing() -> bool:
+    kind = accelerator_in_use()
+    return kind is not None and getattr(torch.get_device_module(kind), "is_current_stream_capturing", bool)()
+
+
 def check_not_captured(call: str) -> None:
     """Raise UsageError if a CUDA graph is being captured. Its replays run no Python code, and so no hooks."""
-    kind = accelerator_in_use()
-    if kind is not None and getattr(torch.get_device_module(kind), "is_current_stream_capturing", bool)():
+    if is_capturing():
         raise UsageError(
             f"{call} is captured in a CUDA graph. Stretto cannot see the replays of a graph, so it would never "
             f"exchange: call {call} outside of the graph, as torch.cuda.make_graphed_callables() lets you"
