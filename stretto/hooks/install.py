@@ -26,6 +26,7 @@ from .intercept.dispatch import set_unused
 from .intercept.store_port import replace_store_ports
 from .intercept.transparency import hide_hooks
 from .loss.check import LossCheck
+from .past.last_checkpoint import LastCheckpoint
 from .past.loop import LoopPast
 from .restarted_files import guard_files
 from .script.model.modules import Modules
@@ -101,6 +102,7 @@ def _install_features(rank: Rank, data: RankData, modules: Modules, settings: Se
     WholeBatch(rank, data, is_testing=lambda: check.is_watching, has_sums=lambda: check.has_sums).install()
     if not settings.is_dry_run:
         LoopPast(rank, data, modules, check.paused, may_skip=lambda: not accumulation.advances_generator).install()
+        LastCheckpoint(settings, data.controller).install()
 
     def choose_features() -> None:
         set_unused(() if check.is_watching else data.controller.training.unused_features)  # (a test must end first)

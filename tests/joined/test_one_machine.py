@@ -300,6 +300,13 @@ def test_an_order_that_cannot_be_repeated_is_reported(join, cause):
     assert "the random order of its samples" in said and "It matches" not in said
 
 
+@pytest.mark.parametrize("step", [43, 81], ids=["training", "last evaluation"])
+def test_a_script_that_goes_on_from_its_own_checkpoint_finishes_without_a_claim(join, step):
+    ended = join("by_hand", machines=1, file=__file__, shows_all=False, crashes=(step,), resumes=True)
+    assert ended.code == 0 and "has finished after 80 steps" in ended.said
+    assert "its own checkpoint" in ended.said and "It matches" not in ended.said
+
+
 if __name__ == "__main__":
     if sys.argv[2] != "alone" and "FORKED" in os.environ:
         from stretto.hooks.install import install

@@ -88,7 +88,7 @@ NEW_OPTIMIZER = Event(
     "torch.optim:Optimizer.__init__",
     order=[Feature.RANK, Feature.DATA, Feature.MODULES, Feature.LOSS_WEIGHTS, Feature.FILE_GUARD],
 )
-LOADED_OPTIMIZER = Event("torch.optim:Optimizer.__setstate__", order=[Feature.RANK])
+LOADED_OPTIMIZER = Event("torch.optim:Optimizer.__setstate__", order=[Feature.RANK, Feature.REPLAY])
 _LR = "torch.optim.lr_scheduler"
 NEW_SCHEDULER = Event(f"{_LR}:LRScheduler.__init__", f"{_LR}:SequentialLR.__init__", order=[Feature.SCHEDULES])
 NEW_LAMBDA_LR = Event(f"{_LR}:LambdaLR.__init__", order=[Feature.RANK])

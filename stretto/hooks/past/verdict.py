@@ -16,6 +16,7 @@ KEPT_TENSOR: Final = "it uses a tensor from the steps that it has skipped. If th
 COPIED_WEIGHTS: Final = "its copy of the weights is from a later step than it believes. Keep the best ones in a file"
 AVERAGED_WEIGHTS: Final = "its moving average lacks the earlier weights. Let it resume that from its own checkpoint"
 UNSAVED_TENSORS: Final = "it copies or averages its weights into tensors that were not saved. Keep those in a module"
+ONLY_CHECKPOINT: Final = "it has made no step after its own checkpoint, and so knows only what that has"
 LACKING_FILE: Final = "{} is not what the run has saved. Save it in a folder, and name that with --output"
 
 

@@ -33,6 +33,9 @@ _STATE_ADVICE: Final = "Keep such state as numbers in a callback or an LRSchedul
 _EPOCHS_ADVICE: Final = "Such state is copied in full only with --divide steps"
 _CHECKPOINT_ADVICE: Final = "Let the callback save its state in checkpoints, or let the script load no checkpoint"
 _TENSOR_ADVICE: Final = "Let the script save and resume such tensors in a checkpoint of its own"
+_OWN_RESUME_ADVICE: Final = (
+    "Ignore this if that checkpoint has its generators and all copies of its model. Otherwise let the script load none"
+)
 _FILE_ADVICE: Final = "Save such files in a folder, and name that with --output"
 
 
@@ -268,6 +271,8 @@ class OwnState:
         if controller.division.is_in_lockstep and not has_checkpoint:
             return
         lacking = self._callbacks.list_changed(self._roots, has_checkpoint=has_checkpoint)
+        if has_checkpoint and controller.training.is_alone and not controller.training.recipe.counts_steps:
+            self._report(["the state outside its own checkpoint"], _OWN_RESUME_ADVICE)
         if not has_checkpoint:
             lacking += self._schedules.list_following_metrics()
         self._report(lacking, _CHECKPOINT_ADVICE if controller.division.is_in_lockstep else _EPOCHS_ADVICE)
