@@ -109,8 +109,10 @@ def trainer(model, data, crashes):
     Trainer(model, arguments, train_dataset=[{"x": x} for x in data], callbacks=[Crash()]).train()
 
 
-def lightning(model, data, crashes):
+def lightning(model, data, crashes, keeps=False):
     from lightning import LightningModule, Trainer
+
+    best = {}
 
     class Task(LightningModule):
         def training_step(self, x):
@@ -119,12 +121,17 @@ def lightning(model, data, crashes):
         def on_train_batch_end(self, *_):
             crash_once(self.global_step, crashes)
 
+        def on_train_epoch_end(self):
+            if keeps and self.current_epoch == 1:
+                best.update(copy.deepcopy(model.state_dict()))
+
         def configure_optimizers(self):
             return torch.optim.Adam(self.parameters(), 0.01)
 
     (task := Task()).model = model
     quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
     Trainer(max_epochs=4, accelerator="cpu", **quiet).fit(task, DataLoader(data, 8, shuffle=True))
+    return best
 
 
 def accelerated(model, data, crashes):
@@ -176,13 +183,13 @@ def rounds_by_steps(monkeypatch):
     monkeypatch.setattr("stretto.joined.protocol.sync.all_reduce._MAX_STEPS_ALONE", 9)
 
 
-def compare(join, loop, crashes, **arguments):
+def compare(join, loop, crashes, verdict="after 80 steps. It matches", **arguments):
     words = [sys.executable, __file__, loop, "alone", *(f"{name}={value!r}" for name, value in arguments.items())]
     assert forked.ForkedPopen(words).wait() == 0
     ended = join(loop, machines=1, file=__file__, shows_all=False, crashes=crashes, **arguments)
     assert ended.code == 0
     torch.testing.assert_close(ended.saved(0), ended.saved("alone"), rtol=0, atol=0)
-    assert "after 80 steps. It matches" in ended.said and "wrong best model" not in ended.said
+    assert verdict in ended.said and "wrong best model" not in ended.said
     return ended.said
 
 
@@ -305,6 +312,13 @@ def test_a_script_that_goes_on_from_its_own_checkpoint_finishes_without_a_claim(
     ended = join("by_hand", machines=1, file=__file__, shows_all=False, crashes=(step,), resumes=True)
     assert ended.code == 0 and "has finished after 80 steps" in ended.said
     assert "its own checkpoint" in ended.said and "It matches" not in ended.said
+
+
+def test_weights_that_a_hook_keeps_come_back_but_its_choice_is_doubted(join):
+    pytest.importorskip("lightning")
+    doubt = "a callback has copied the weights"
+    said = compare(join, "lightning", (53,), doubt, keeps=True)
+    assert "It matches" not in said
 
 
 if __name__ == "__main__":

@@ -19,6 +19,7 @@ from torch.optim import Optimizer
 from ..intercept import points
 from ..intercept.tensors import intercept_method
 from ..script.gradients.tiled import parameters_of
+from ..script.history.loop_tensors import COPIED_AT
 from ..shared.features import Feature
 from ..shared.torch_internals import has_storage, local_tensor
 from ..shared.unrecorded import unrecorded
@@ -50,7 +51,7 @@ class WeightCopies:
         points.LOAD_STATE_DICT.set(Feature.REPLAY, self._load)
 
     def _is_followed(self, x: Tensor) -> bool:
-        if self._keys and self._mode.is_in_loop and find_storage(x) in self._keys:
+        if self._keys and self._mode.is_in_script and find_storage(x) in self._keys:
             return True
         return self._is_replaying and self._is_weight_or_copy(x)
 
@@ -59,7 +60,7 @@ class WeightCopies:
         self.install()
         for key, x in state.items():
             if isinstance(x, Tensor) and (storage := find_storage(x)) is not None:
-                self._keys[storage] = f"{key} copied at {position}"
+                self._keys[storage] = f"{key}{COPIED_AT}{position}"
 
     def list_named(self) -> dict[str, Tensor]:
         """Return the bytes of the living copies of states."""

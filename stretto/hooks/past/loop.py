@@ -59,7 +59,7 @@ class LoopPast(Past):
         self._modules = modules
         self._pause_test = pause_test
         self._may_skip = may_skip
-        self._mode = mode = Mode(lambda: rank.is_in_optimizer)
+        self._mode = mode = Mode(lambda: rank.is_in_optimizer, lambda: rank.own_state.is_in_callback)
         self._verdict = Verdict(data.controller.training.machine, rank.publish_false_past)
         self._recorder = Recorder()
         self._replay = Replay(self._verdict)
@@ -140,6 +140,8 @@ class LoopPast(Past):
             self._end_interval()
 
     def _after_sync(self) -> None:
+        if self._controller.syncs.has_synced and (self._controller.training.is_alone or self._has_saved_tensors):
+            points.STATE_DICT.set(Feature.REPLAY, self._take_state)
         if self._rank.own_state.is_incomplete and self._has_replayed:
             self._verdict.fail()
         if not self._is_in_lockstep:
@@ -176,7 +178,7 @@ class LoopPast(Past):
 
     def _take_state(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
         state = proceed(*args, **kwargs)
-        if self._mode.is_in_loop and kwargs.get("destination") is None:  # (not that of a layer inside)
+        if self._mode.is_in_script and kwargs.get("destination") is None:  # (not that of a layer inside)
             self._copies.on_state(state, self._position)
             step = self._controller.counter.global_step
             if self._mode.replays and step > self._state_taken_at + 1:  # (what each step does was watched at first)
@@ -272,8 +274,6 @@ class LoopPast(Past):
             self._calls.install()
             points.BATCH.set(Feature.REPLAY, self._on_batch)
             points.SAVE.set(Feature.REPLAY, self._saves.save)
-        if self._controller.training.is_alone or self._has_saved_tensors:
-            points.STATE_DICT.set(Feature.REPLAY, self._take_state)
 
     def _begin_replaying(self) -> bool:
         if not self._replay.begin_interval(self._position):
@@ -293,10 +293,10 @@ class LoopPast(Past):
         return True
 
     def _end_interval(self) -> None:
+        self._copies.on_interval()
         if self._mode.thread is None:
             return
         self._mode.thread = None
-        self._copies.on_interval()
         if not self._mode.replays:
             self._recorder.end_interval(self._position)
             return

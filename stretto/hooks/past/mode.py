@@ -22,6 +22,7 @@ class Mode:
     """
 
     is_in_optimizer: Callable[[], bool]
+    is_in_callback: Callable[[], bool] = bool
     thread: int | None = None
     replays: bool = False
     skips: bool = False
@@ -32,6 +33,11 @@ class Mode:
     def is_in_loop(self) -> bool:
         """Whether the caller is the script's loop, and not its model, its loader, its optimizer or Stretto."""
         return not unrecorded.depth and self.thread == get_ident() and not self.is_in_optimizer()
+
+    @property
+    def is_in_script(self) -> bool:
+        """Whether the caller is that loop, or a callback in a framework's loop."""
+        return self.is_in_loop or (self.is_in_callback() and not unrecorded.depth)
 
     @property
     def skips_steps(self) -> bool:

@@ -18,6 +18,8 @@ from ...shared.dtypes import byte_view
 
 MAY_BE_CACHE: Final = "not persistent: "
 """Begins the label of a tensor that a script need not have in the same shape after its replay."""
+COPIED_AT: Final = " copied at "
+"""Stands between the key and the place in the label of a copy from a ``state_dict``."""
 
 
 class LoopTensors:
@@ -35,6 +37,10 @@ class LoopTensors:
     @property
     def has_received(self) -> bool:
         return bool(self._received)
+
+    @property
+    def has_copies(self) -> bool:
+        return any(COPIED_AT in name for name in self._received)
 
     def covers(self, label: str, x: Tensor) -> bool:
         """Return whether this tensor is going to get its saved values."""

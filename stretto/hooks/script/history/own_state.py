@@ -12,13 +12,15 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from pathlib import Path
+from threading import get_ident
 from typing import Any, Final, Protocol
 
 from torch import Tensor
 
 from ...data.shuffle_state import ShuffleState
+from ...intercept.patch import assigned
 from ...messages.leader import OwnHistory, TrainingHistory
 from ...shared.logging import logger
 from ...shared.reasons import Cause, because
@@ -90,6 +92,7 @@ class OwnState:
         self._is_set_up = False
         self._received: tuple[int, OwnHistory] | None = None
         self._has_past = False
+        self._callback_thread: int | None = None
         self._may_ask = is_restarted
         self.has_repeated = False
         self.awaits_past = False
@@ -134,10 +137,18 @@ class OwnState:
             for scheduler in self._objects.schedulers:
                 self._schedules.add_scheduler(scheduler, is_new=False)
 
-    def running_callback(self) -> AbstractContextManager[None]:
+    @contextmanager
+    def running_callback(self) -> Iterator[None]:
         if self._objects is None or not self._is_set_up:
-            return nullcontext()
-        return self._files.recording(counts=self._controller.orders.may_save and not self.lacks_past)
+            yield
+            return
+        counts = self._controller.orders.may_save and not self.lacks_past
+        with self._files.recording(counts=counts), assigned(self, "_callback_thread", get_ident()):
+            yield
+
+    @property
+    def is_in_callback(self) -> bool:
+        return self._callback_thread == get_ident()
 
     def describe(self, *, is_in_step: bool) -> OwnHistory:
         return OwnHistory(
@@ -244,6 +255,8 @@ class OwnState:
         elif self._shuffle is not None:
             self._shuffle.adopt(history.shuffle)
         if here == there and self.tensors.has_received:
+            if self._objects is not None and self.tensors.has_copies:  # (a framework's replay has no true metrics)
+                self._report(["the metric by which a callback has copied the weights"], _STATE_ADVICE)
             self._report(self.tensors.adopt(self.list_module_tensors()), _TENSOR_ADVICE)
         self.tensors.forget()
 
