@@ -62,7 +62,7 @@ class Script:
         self.group = self.optimizer.param_groups[0]
         self.deviations = []
         self.controller = SimpleNamespace(
-            training=SimpleNamespace(machine=0, note_deviation=self.deviations.append),
+            training=SimpleNamespace(is_alone=False, machine=0, note_deviation=self.deviations.append),
             division=DIVISIONS["batches"],
             counter=SimpleNamespace(global_step=0, is_step_complete=True),
         )

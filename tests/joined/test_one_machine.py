@@ -2,6 +2,7 @@
 
 import ast
 import copy
+import functools
 import os
 import random
 import shutil
@@ -53,7 +54,20 @@ class Model(nn.Module):
         return {"loss": nn.functional.cross_entropy((output - self.center) @ x.T, torch.arange(len(x)))}
 
 
+@functools.cache
+def open_log():
+    return open(f"{sys.argv[2]}-open.log", "a")
+
+
+def log_step(step):
+    print("step", step, file=open_log(), flush=step == 80)
+    with open(f"{sys.argv[2]}.log", "a") as log:
+        print("step", step, *[os.getpid()] * (os.environ["LOGS"] == "differ"), file=log)
+
+
 def crash_once(step, crashes):
+    if "LOGS" in os.environ:
+        log_step(step)
     if step >= int(os.environ.get("LOST_AT", sys.maxsize)):
         Path("is-lost").touch()
         time.sleep(1)  # The test takes the machine away in one of the next steps.
@@ -319,6 +333,21 @@ def test_weights_that_a_hook_keeps_come_back_but_its_choice_is_doubted(join):
     doubt = "a callback has copied the weights"
     said = compare(join, "lightning", (53,), doubt, keeps=True)
     assert "It matches" not in said
+
+
+@pytest.mark.parametrize(("loop", "package"), [("plain", "torch"), ("lightning", "lightning")])
+def test_appended_logs_have_each_line_once(join, monkeypatch, loop, package):
+    pytest.importorskip(package)
+    monkeypatch.setenv("LOGS", "equal")
+    said = compare(join, loop, CRASHES)
+    assert "two entries" not in said
+    assert Path("0.log").read_text() == Path("0-open.log").read_text() == Path("alone.log").read_text()
+
+
+def test_a_log_whose_repeated_lines_differ_loses_nothing_and_is_named(join, monkeypatch):
+    monkeypatch.setenv("LOGS", "differ")
+    assert "'0.log' may have two entries" in compare(join, "plain", (43,))
+    assert sum(line.startswith("step 41 ") for line in Path("0.log").read_text().splitlines()) == 2
 
 
 if __name__ == "__main__":

@@ -170,6 +170,7 @@ class OwnHistory(Message):
         callbacks, schedules: the attributes of its callbacks, and of its schedulers and parameter groups, as JSON.
         roots: the folders from which its callbacks' files are copied. An empty text stands for none.
         shuffle: with shared steps, its order of samples and its global generators, as JSON.
+        appended: if it trains alone, the sizes of the text files to which it appends, as JSON.
     """
 
     is_in_step: bool
@@ -178,6 +179,7 @@ class OwnHistory(Message):
     roots: tuple[str, ...] = ()
     files: tuple[CallbackFile, ...] = ()
     shuffle: str = ""
+    appended: str = ""
 
     @property
     def exceeds_checkpoint(self) -> bool:

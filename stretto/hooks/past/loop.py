@@ -69,7 +69,7 @@ class LoopPast(Past):
         self._skipping = Skipping(mode, data, self._replay, self._verdict, self._copies)
         self._averages = AverageWatch(mode, self._copies.is_weight)
         self._batches = SkippedBatches(mode, data)
-        self._output = RepeatedOutput(mode)
+        self._output = RepeatedOutput(mode, rank.own_state, is_restarted=rank.leader.is_restarted)
         self._calls = StepCalls(mode, rank, self._recorder, self._reads, self._skipping, data.shuffle.draws)
         self._position = -1
         self._replayed_from: int | None = None  # The step at which the present replay has begun.
@@ -90,7 +90,7 @@ class LoopPast(Past):
         points.EPOCH_END.set(Feature.REPLAY, self._on_epoch_end)
         self._batches.install()
         self._rank.own_state.tensors.list_copies = self._copies.list_named
-        if self._rank.leader.is_restarted:
+        if self._rank.leader.is_restarted or self._controller.training.is_alone:
             self._output.watch_logs()
         self._data.slices.find_recorded_sizes = lambda step: self._find_recorded(step, BATCH_SIZES)
 
@@ -142,6 +142,7 @@ class LoopPast(Past):
     def _after_sync(self) -> None:
         if self._controller.syncs.has_synced and (self._controller.training.is_alone or self._has_saved_tensors):
             points.STATE_DICT.set(Feature.REPLAY, self._take_state)
+            self._output.watch_logs()
         if self._rank.own_state.is_incomplete and self._has_replayed:
             self._verdict.fail()
         if not self._is_in_lockstep:

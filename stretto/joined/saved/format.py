@@ -232,6 +232,7 @@ class SavedOwnHistory(Struct):
     roots: tuple[str, ...] = ()
     files: tuple[SavedCallbackFile, ...] = ()
     shuffle: str = ""
+    appended: str = ""
 
 
 class SavedHistory(Struct):

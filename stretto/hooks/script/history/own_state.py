@@ -25,6 +25,7 @@ from ...messages.leader import OwnHistory, TrainingHistory
 from ...shared.logging import logger
 from ...shared.reasons import Cause, because
 from ...step.controller import StepController
+from .appended_logs import AppendedLogs
 from .callback_files import CallbackFiles
 from .callback_states import Callback, CallbackStates
 from .loop_tensors import LoopTensors
@@ -97,6 +98,7 @@ class OwnState:
         self.has_repeated = False
         self.awaits_past = False
         self.tensors = LoopTensors()
+        self.logs = AppendedLogs()
         self.list_module_tensors: Callable[[], Mapping[str, Tensor]] = dict
         self._told: set[str] = set()
 
@@ -158,6 +160,7 @@ class OwnState:
             roots=self._roots,
             files=() if self._objects is None else self._files.describe(self._roots, self._objects.folders),
             shuffle="" if self._shuffle is None else self._shuffle.describe(),
+            appended=self.logs.describe() if self._controller.training.is_alone else "",
         )
 
     def describe_callbacks(self) -> str:
@@ -170,7 +173,14 @@ class OwnState:
         self._received = None if history.own is None else (history.global_step, history.own)
         if self._shuffle is not None and history.own is not None:
             self._shuffle.foresee(history.own.shuffle)
+        if history.own is not None and self._controller.training.is_alone:
+            self.logs.receive(history.own.appended)
         self._files.protect(history.own.files if history.own else (), self._roots)
+
+    @property
+    def repeats_callback(self) -> bool:
+        """Whether the caller is a callback, at a place before that of the history which has come."""
+        return self._received is not None and self.is_in_callback
 
     @property
     def lacks_past(self) -> bool:
