@@ -70,7 +70,13 @@ class StepCalls:
             is_skipped = self._mode.skips_steps or (self._mode.skips and not has_gradients)
             if is_model and is_skipped and not is_transforming():
                 return self._skipping.on_module(points.MODULE_CALL.run, module, args, kwargs)
-            return proceed(module, *args, **kwargs)
+            # A loader may have drawn a stand-in ahead. That must not turn the model's buffers into stand-ins.
+            stand_ins = unmark((args, kwargs)) if is_model and self._mode.replays else []
+            try:
+                result = proceed(module, *args, **kwargs)
+            finally:
+                mark(stand_ins)
+            return mark(result) if stand_ins else result
 
     # Gradients
 
