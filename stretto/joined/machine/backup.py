@@ -157,22 +157,23 @@ class MachineBackup:
         return found[:1]
 
     def _show_steps(self) -> None:
-        last: int | None = None
+        """The steps before the first look and before the script's exit count too. A last backup needs one."""
+        last = 0
         seen_at = 0.0
-        while not self._closed.wait(_POLL_SECONDS):
-            self._check_age()
+        is_closed = False
+        while not is_closed:
+            is_closed = self._closed.wait(_POLL_SECONDS)
+            if not is_closed:
+                self._check_age()
             now = time.time()
             script = self._host.script
-            if not self._leads or script is None or script.exit_code is not None:
+            if script is not None and self._has_led_last:
+                if (step := script.global_step) > last:
+                    self._note.write(seen_at)
+                last = step
+                seen_at = now
+            if is_closed or not self._leads or script is None or script.exit_code is not None:
                 self._note.end()
-                last = None
-                continue
-            step = script.global_step
-            if last is not None and step > last:
-                self._note.write(seen_at)
-            last = step
-            seen_at = now
-        self._note.end()
 
     def _check_age(self) -> None:
         if self._launch.bucket and self._leads:
@@ -186,6 +187,7 @@ class MachineBackup:
             if keeper.pacing.is_due and self._note.read() is not None and self._place.has_saved_state:
                 self._upload(keeper, is_last=False)
                 keeper.pacing.pause()
+        self._threads[0].join()
         if self._saves and self._has_led_last and (backup := self._upload(keeper, is_last=True)) is not None:
             logger.info(describe_backup(backup, self._where))
 
