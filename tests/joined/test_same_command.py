@@ -113,6 +113,25 @@ def test_a_job_elsewhere_keeps_its_run_until_its_heartbeat_ends(job, join, monke
     assert job(moves=True).resumes == ("run-0",)
 
 
+@pytest.mark.parametrize("fate", ["was stopped", "has finished"])
+def test_a_run_that_ends_while_a_job_waits_for_it_is_left(job, monkeypatch, fate):
+    def end(*_):
+        presence.write_label(run, launch_of(run), is_stopped=fate == "was stopped")
+        BucketUpkeep(launch_of(run), run.name).close(is_finished=fate == "has finished")
+        return False
+
+    run = job(moves=True).run
+    monkeypatch.setattr(presence, "is_alive", end)
+    later = job(moves=True)
+    assert not later.resumes and f"run-0 {fate}" in later.said
+
+
+def test_a_damaged_label_is_named(job, tmp_path):
+    job(moves=True)
+    (tmp_path / "bucket/run-0/label").write_text("{")
+    assert "the label of run-0" in job(moves=True).said
+
+
 def test_of_two_jobs_that_choose_the_same_run_the_later_one_withdraws(job):
     job(moves=True)
     first = job(moves=True)

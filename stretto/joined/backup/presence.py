@@ -19,6 +19,7 @@ from msgspec import Struct
 from stretto.checkpoint.filesystem import FileSystem, open_file_system
 from stretto.checkpoint.retries import StoreFailure
 from stretto.core.decoding import decode_json
+from stretto.core.logging import logger
 from stretto.errors import DataError, StrettoError
 from stretto.hooks.settings import Options
 from stretto.joined.backup.buckets import list_runs
@@ -80,8 +81,11 @@ def read_labels(url: str) -> Iterator[tuple[str, Label]]:
     """Yield the runs of one machine in a bucket, with their names."""
     system = in_time(lambda: open_file_system(url))
     for name in in_time(lambda: list_runs(url)):
-        with suppress(msgspec.MsgspecError):
-            yield name, decode_json(_read(system, f"{name}/{_LABEL}"), Label)
+        try:
+            if content := _read(system, f"{name}/{_LABEL}"):
+                yield name, decode_json(content, Label)
+        except msgspec.MsgspecError:
+            logger.warning(f"the label of {name} in the bucket is damaged, so only --resume-from continues that run")
 
 
 def write_label(run: Run, launch: Launch, *, is_stopped: bool = False) -> None:
@@ -176,8 +180,9 @@ class Presence:
         while not self._closed.wait(_BEAT_SECONDS):
             if not self._place.read_note("exit"):  # (a successor should wait for a job that is ending)
                 self._beat()
-        with suppress(StrettoError):
+        with suppress(StrettoError):  # (the launcher and the machine process may write it at the same time)
             self._write_label()
+        with suppress(StrettoError):
             _write(self._launch.bucket, f"{self._place.name}/{_ALIVE}{self._who}", b"")
 
     def _beat(self) -> None:

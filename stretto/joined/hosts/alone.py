@@ -121,11 +121,12 @@ class _Search:
         self._ssh = planned.ssh if planned else None
         self._files = planned.files | planned.launcher_files if planned else {}
         self._remarks: list[str] = []
+        self._lives: dict[str, bool] = {}
         self.problem = ""
 
     def choose(self) -> Former | None:
         """Prefer a run of this working folder, and then the furthest one."""
-        found = [(former, save) for former in self._list_last_runs() if (save := self._examine(former))]
+        found = [(former, save) for former in self._list_after_waits() if (save := self._examine(former))]
         if not found:
             return None
         former, save = max(found, key=lambda one: (self._is_from_here(one[0].known), one[1]))
@@ -133,6 +134,15 @@ class _Search:
         if others := [one.run for other, one in found if other is not former]:
             say(f"also interrupted, and left for another job or for --resume-from: {', '.join(others)}")
         return former
+
+    def _list_after_waits(self) -> list[Former]:
+        """While this job waits to see whether a run lives, that may finish, or be stopped or continued."""
+        while True:
+            runs = self._list_last_runs()
+            unknown = [one for one in runs if not (one.is_finished or one.is_stopped or one.name in self._lives)]
+            self._lives |= {one.name: self.is_alive(one.name, one.known) for one in unknown}
+            if all(self._lives[one.name] for one in unknown):
+                return runs
 
     def explain_new_run(self) -> None:
         if self.problem and self._launch.is_invited:
@@ -150,7 +160,7 @@ class _Search:
         if former.is_finished:
             self._remarks.append(f"{former.name} has finished this command, so a new run begins")
             return None
-        if not former.is_stopped and self.is_alive(former.name, former.known):
+        if not former.is_stopped and self._lives[former.name]:
             self._remarks.insert(0, f"another job is training {former.name} with this command, so a new run begins")
             return None
         save = max(self._find_saves(former), default=None)
@@ -178,8 +188,9 @@ class _Search:
         runs = [run for run in known_runs() if run.job.command]
         continued = {name for run in runs for name in run.job.resumes}
         found: dict[str, Former] = {}
+        has_bucket = self._launch.bucket and not self.problem
         try:
-            for name, label in presence.read_labels(self._launch.bucket) if self._launch.bucket else ():
+            for name, label in presence.read_labels(self._launch.bucket) if has_bucket else ():
                 continued.update(label.resumes)
                 if name not in continued and label.command == hash_command(self._launch.command, name):
                     found[name] = self._from_label(name, label)
