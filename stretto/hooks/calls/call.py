@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from ..shared.devices import accelerator_in_use
-from ..shared.torch_internals import has_hooks, has_parameters
+from ..shared.torch_internals import count_hooked, has_parameters
 from .outputs import is_plain, list_sizes
 from .tracked import Tracked, slot_of
 from .trees import leaves, outline
@@ -109,7 +109,7 @@ class Call:
         callee: object = self.function
         if self.module is not None:  # A script may create its criterion anew for each batch.
             number = _numbers.setdefault(self.module, next(_next_number)) if has_parameters(self.module) else None
-            callee = (type(self.module), number, self.module.training, sum(map(has_hooks, self.module.modules())))
+            callee = (type(self.module), number, self.module.training, count_hooked(self.module))
         return hash((callee, self.has_gradients, *self.autocast.items(), outline(self._describe, self.arguments)))
 
     def _describe(self, x: Any) -> object:

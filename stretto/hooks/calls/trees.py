@@ -35,6 +35,8 @@ def _items(tree: Any) -> list[tuple[Any, Any]] | None:
 
 def leaves(tree: Any) -> list[Any]:
     """Return all that is no container, in the order of :func:`map_leaves`."""
+    if type(tree) is Tensor:
+        return [tree]
     found: list[Any] = []
     _collect((tree,), found)
     return found
@@ -56,6 +58,8 @@ def _collect(trees: Iterable[Any], found: list[Any]) -> None:
 
 def map_leaves(function: Callable[[Any], Any], tree: Any) -> Any:
     """Return a copy of the containers, with ``function(leaf)`` in place of each leaf."""
+    if type(tree) is list:
+        return [map_leaves(function, child) for child in tree]
     if (items := _items(tree)) is None:
         return function(tree)
     children = [map_leaves(function, child) for _, child in items]

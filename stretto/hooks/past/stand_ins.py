@@ -73,8 +73,10 @@ class _Skipped(torch.autograd.Function):
 
 def connect(value: Tensor, inputs: Sequence[Tensor]) -> Tensor:
     """Return the value with a backward pass that costs nothing."""
-    inputs = inputs or [torch.zeros((), device="cpu", requires_grad=True)]
     with without_subclasses():
+        if not inputs and value.numel() <= SMALL and not value.is_inference():  # (quicker than a node in Python)
+            return value.detach().requires_grad_().clone()
+        inputs = inputs or [torch.zeros((), device="cpu", requires_grad=True)]
         result: Tensor = _Skipped.apply([value], *inputs)  # type: ignore[no-untyped-call]
     return result
 

@@ -48,7 +48,24 @@ def own_parameters(module: nn.Module) -> Mapping[str, nn.Parameter | None]:
 
 
 def has_parameters(module: nn.Module) -> bool:
-    return next(nn.Module.parameters(module), None) is not None
+    return any(p is not None for one in _walk_modules(module) for p in one._parameters.values())
+
+
+def count_hooked(module: nn.Module) -> int:
+    """Return for how many of its ``modules()`` :func:`has_hooks` holds."""
+    return sum(map(has_hooks, _walk_modules(module)))
+
+
+def _walk_modules(module: nn.Module) -> Iterator[nn.Module]:
+    """Like ``modules()``, which takes longer since it builds names and nests generators."""
+    found = [module]
+    seen = {id(module)}
+    for one in found:
+        yield one
+        for child in one._modules.values():
+            if child is not None and id(child) not in seen:
+                seen.add(id(child))
+                found.append(child)
 
 
 def own_buffers(module: nn.Module) -> Mapping[str, Tensor | None]:
