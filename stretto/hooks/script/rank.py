@@ -503,7 +503,7 @@ class Rank:
                     arrival,
                     list(self._optimizers),
                     Companions(self.backward.scaler, list(self.plateaus)),
-                    is_alone=self._controller.training.is_alone,
+                    is_alone=self._controller.training.is_alone or self._controller.training.is_undivided,
                 )
             self._interval.after_sync(is_full=arrival.needs_full_sync)
             self._controller.end_sync(orders, before_save=before_save)

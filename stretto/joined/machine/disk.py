@@ -92,6 +92,8 @@ class ThisDisk(Disk):
         """Held while that copy may change."""
         self._trainer: int | None = None
         self._copies: SpareCopies | None = None
+        self._lacks_loop_tensors = False
+        """Whether the last copy is from before its script knew that it trains alone, and so has offered less."""
         self._is_finished = False
         self._leads = False
         self._is_training = False
@@ -163,6 +165,7 @@ class ThisDisk(Disk):
         state = change() if self._saver is None else self._saver.advance(change)
         if not self._model.skipped_rounds:
             if state.round > self._state_of_weights.round:
+                self._lacks_loop_tensors = state.use.has_trained and self._trainer is None and state.round > 1
                 self._copied_at = time.monotonic()
                 self._copy_seconds.append(self._copied_at - begun)
             self._state_of_weights = state
@@ -190,7 +193,7 @@ class ThisDisk(Disk):
 
         A run that is never saved copies them too, since its scripts may end without a last round.
         """
-        if self.is_stopping or self._always_copies:
+        if self.is_stopping or self._always_copies or self._lacks_loop_tensors:
             return True
         if self._saver is None:
             return self._leads and time.monotonic() >= self._copied_at + pause_after_save(self._estimate_copy(), 0.0)
