@@ -329,7 +329,7 @@ class _AssumedRun:
     def _skips_all_reduce(self, step: StepCosts, link: AllReduceCosts) -> bool:
         """Return whether local steps begin without a trial of the all-reduce."""
         begins_apart = self._profile.is_default and choosing.prefers_apart(step.all_reduce, step.alone)
-        if begins_apart and step.shared < step.alone < step.with_all_reduce:
+        if begins_apart and step.needs_local_steps:
             return True
         is_worth_it = trade_offs.is_worth_another_model(link.seconds(LEAST_BITS), step.turns * step.steps_left)
         return is_worth_it and choosing.is_hopeless(link, step.computing / step.turns)

@@ -177,7 +177,7 @@ class MachineCount:
             fastest = step_times.find_fastest(state, times, self._active)
             state = _update(state, chosen=fastest.machine, comparison=comparison, avoids_local_steps=True)
             return apply(state, events.LinkRecovered())
-        if was_apart and costs.shared < costs.alone < costs.with_all_reduce:
+        if was_apart and costs.needs_local_steps:
             slowdown = costs.with_all_reduce / costs.computing
             return apply(state, events.ObstacleFound(because(Cause.SLOW_LINK, slowdown)))
         return state

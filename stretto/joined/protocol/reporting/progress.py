@@ -278,7 +278,7 @@ class Progress:
         # Alone, a copy of --local would have all the cores. Its speedup matters only where the run chooses by it.
         is_known = last.speedup is not None and (config.may_train_alone or not last.is_imitated)
         if config.may_train_alone and last.speedup is not None and last.speedup < _POOR_SPEEDUP:
-            self.advice_for_speed = last.advice or (self._advice_for_sharing if last.shares_steps else "")
+            self.advice_for_speed = last.advice or ("" if division_of(config).has_shards else self._advice_for_sharing)
         speedup = f"; the training was {last.describe_speedup()}" if is_known else ""
         lines = [said[0] + speedup, *said[1:]]
         reported = [line for line in (*lines, self._summarize(last)) if line]

@@ -74,6 +74,11 @@ class StepCosts:
         return self.with_all_reduce
 
     @property
+    def needs_local_steps(self) -> bool:
+        """Whether only those are faster than one machine."""
+        return self.shared < self.alone < self.with_all_reduce
+
+    @property
     def copy_seconds(self) -> float:
         """What it takes to give the other machines the state of one."""
         return _STATE_COPIES * self.all_reduce[EXACT]
