@@ -18,7 +18,7 @@ from test_parked_weights import large_model as large_model
 from torch import nn
 from torch.utils.data import DataLoader
 
-from stretto.joined.machine.disk import ThisDisk
+from stretto.joined.machine.spare_copies import SpareCopies
 from stretto.joined.protocol import trade_offs
 from stretto.joined.protocol.divisions.machine_count import MachineCount
 
@@ -135,19 +135,21 @@ def choose(monkeypatch):
             Path("called" if state.use.trainer is not None else "admitted").touch()
         return original(self, state)
 
-    def on_copy(self, *copy, original=ThisDisk._on_copy):
-        original(self, *copy)
-        Path("copied").touch()
+    def fetch(self, source, original=SpareCopies._fetch):
+        original(self, source)
+        if self.latest is not None:
+            Path("copied").touch()
 
     monkeypatch.delenv("_STRETTO_KEEP_MACHINES")
     monkeypatch.setattr(MachineCount, "review", review)
-    monkeypatch.setattr(ThisDisk, "_on_copy", on_copy)
+    monkeypatch.setattr(SpareCopies, "_fetch", fetch)
     monkeypatch.setattr(trade_offs, "is_worth_timing", lambda *_: True)
     monkeypatch.setattr(trade_offs, "is_clear_gain", lambda *_: False)
     monkeypatch.setattr(trade_offs, "prefers_one_machine", lambda *_: plan["alone"] <= plan["step"] < plan["shared"])
     monkeypatch.setattr(trade_offs, "is_worth_calling_spares", lambda *_: STEPS > plan["step"] >= plan["shared"])
     monkeypatch.setattr("stretto.joined.protocol.divisions.machine_count._PAUSE_SECONDS", 0.0)
     monkeypatch.setattr("stretto.joined.protocol.sync.all_reduce._MAX_STEPS_ALONE", 9)
+    monkeypatch.setattr("stretto.joined.protocol.sync.all_reduce._DELAYS_ALONE", 0)
     return plan.update
 
 

@@ -43,7 +43,7 @@ from stretto.joined.protocol.ports import Script
 from stretto.joined.protocol.record import Record
 from stretto.joined.protocol.resuming import is_at_end
 from stretto.joined.protocol.run_state import RunState
-from stretto.joined.protocol.status import Status
+from stretto.joined.protocol.status import Status, has_newcomer
 from stretto.joined.result.places import folder_of
 from stretto.joined.saved.header import NOTHING, Header
 from stretto.joined.saved.run import SavedRun, read_run, write_run
@@ -200,6 +200,7 @@ class ThisDisk(Disk):
         return self._leads and self._saver.is_due
 
     def amend(self, change: Callable[[RunState], RunState]) -> None:
+        self._state_of_weights = change(self._state_of_weights)
         if self._saver is not None:
             self._saver.amend(change)
 
@@ -239,7 +240,10 @@ class ThisDisk(Disk):
                 others.get(trainer) if state.use.has_trained and trainer is not None else None, len(others)
             )
         if state.use.is_spare(self._machine):
+            self._resume_source = None
             self._result.allow_mirror()
+            if has_newcomer(statuses) and self._copies is not None:  # Its round brings weights without an optimizer.
+                self._copies.latest = self._copies.latest or self._freeze(-1)
         elif self._host.script is not None:
             if self._host.script.files is not None:
                 self._host.script.files.prune(state.round)
@@ -324,8 +328,18 @@ class ThisDisk(Disk):
         fetched = None if self._copies is None else self._copies.latest
         if fetched is not None and (own is None or _is_better(fetched.header, own.header)):
             own = fetched
+        if self._trainer is not None:
+            self._resume_source = self._find_files_of_copy(own)
         self._found = fetch_saved(self._group, own, self._on_disk)
         return None if self._found is None else self._describe(self._found.header)
+
+    def _find_files_of_copy(self, own: SavedRun | None) -> Status | None:
+        """Return the machine with the best copy, whose files belong to it; None if this one's is as good."""
+        worth = NOTHING if own is None else own.header.worth
+        status = Status(label=self._group.label, machine=self._machine, state="spare", host=self._host.name)
+        found = gather(self._group, (worth, status), tuple[tuple[bool, int], Status])
+        best, source = max(found.values(), key=lambda one: one[0])
+        return source if best > worth else None
 
     def _find_own_copy(self) -> SavedRun | None:
         if not self._state_of_weights.round or (own := self._snapshot(self._state_of_weights)) is None:
@@ -346,12 +360,12 @@ class ThisDisk(Disk):
             return SavedRun(own.header, [*copies, *own.tensors[count:]])
 
     def _on_copy(self, saved: SavedRun, source: int) -> None:
+        self._result.mirror(self._machine or 0, source)  # (first, so that the files are never older than the copy)
         if self._saver is not None:
             history = saved.header.history and dataclasses.replace(saved.header.history, folders=())
             self._saver.save_copy(
                 SavedRun(replace(saved.header, machine=self._machine, history=history), saved.tensors)
             )
-        self._result.mirror(self._machine or 0, source)
 
     def _restore_if_better(self, own: SavedRun | None) -> SavedRun | None:
         """If a backup is worth more than all saved states, one machine restores it, and the others forget theirs."""
@@ -442,14 +456,14 @@ class ThisDisk(Disk):
             self._copies.close()
         if self._model.skipped_rounds:
             state = self._state_of_weights
-        if is_spare:
-            self._forget_copy()
-        elif self._folder is not None:
+        if self._folder is not None and not is_spare:
             self._keep_final(self._folder, state)
         if self._launch.gpus is not None:
             self._deliver_shared_paths(holders[0])
         weights = count_weights(self._model.slots)
         is_saved = self._result.deliver(holders, machine, weights, lambda: self._offer_final(state))
+        if is_spare:
+            self._forget_copy()
         are_offered = self._launch.output or (self._kept_as and self._model.skipped_rounds)
         if are_offered and not (is_saved or is_spare) and (last := reach(holders[0], state)) > state.global_step:
             say = self._say if self._trainer is None else report

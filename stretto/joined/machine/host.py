@@ -118,7 +118,7 @@ class ThisHost:
             briefing,
             leads=self._role.is_shown,
             failed_at=reached,
-            predecessors=0 if self.script is None else self.script.predecessors + 1,
+            predecessors=0 if self.script is None else self.script.predecessors + bool(self.script.exit_code),
         )
         script.buffers = self.buffers
         self.script = script

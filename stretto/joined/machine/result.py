@@ -88,6 +88,7 @@ class MachineResult:
         self._source = 0
         self._mirroring = threading.Lock()
         self._may_mirror = False
+        self._mirror: Path | None = None
         self._mirrored = frozenset[bytes]()
 
     def close(self) -> None:
@@ -97,7 +98,7 @@ class MachineResult:
                 save_ticket(self._place.name, replace(load_ticket(self._place.name), found=list_files(folder)))
 
     def _served_folder(self) -> Path | None:
-        return None if self._host.script is None else folder_of(self._launch, self._host.script.machine)
+        return self._mirror if self._host.script is None else folder_of(self._launch, self._host.script.machine)
 
     def _send(self, stream: Stream) -> None:
         if (folder := self._served_folder()) is not None:
@@ -106,7 +107,9 @@ class MachineResult:
     def _wait_for_step(self) -> None:
         if (script := self._host.script) is not None:
             global_step = script.global_step
-            while script.state in ("stepping", "ending") and script.global_step == global_step:
+            while (
+                script.state in ("stepping", "ending") and script.global_step == global_step and not script.has_exited
+            ):
                 time.sleep(0.005)
 
     # The start
@@ -236,6 +239,7 @@ class MachineResult:
         with self._mirroring:
             if self._service is None or not self._may_mirror or is_shared:
                 return
+            self._mirror = folder
             progress = CopyProgress(f"fetching {folder}", logger.debug)
             receive = partial(output_folder.receive, folder, make_room=partial(self.take_back, folder))
             self._remove_outdated(folder, self._service.call(source, lambda stream: receive(stream, stream, progress)))

@@ -20,16 +20,26 @@ _LOST_WITH_RUN: Final = "a machine was lost while it sent the saved run; start t
 def fetch_saved(group: Collectives, own: SavedRun | None, disk: DiskTensors) -> SavedRun | None:
     """Return the latest run that any machine has saved, a complete one first. All machines call it together."""
     reached = (own.header.is_complete, own.header.state.steps, own.header.state.round) if own is not None else ()
-    found = gather(group, tuple(map(int, reached)), tuple[int, ...])
-    source = max(found, key=found.__getitem__)
-    return _receive(group, own if source == group.label else None, source, disk) if found[source] else None
+    has_lost_one = False
+    while True:
+        found = gather(group, tuple(map(int, reached)), tuple[int, ...])
+        source = max(found, key=found.__getitem__)
+        if not found[source]:
+            break
+        if (saved := _receive(group, own if source == group.label else None, source, disk)) is not None:
+            return saved
+        has_lost_one = True
+    if has_lost_one:
+        raise NetworkError(_LOST_WITH_RUN)
+    return None
 
 
-def _receive(group: Collectives, own: SavedRun | None, source: int, disk: DiskTensors) -> SavedRun:
+def _receive(group: Collectives, own: SavedRun | None, source: int, disk: DiskTensors) -> SavedRun | None:
+    """Return None if the source is lost meanwhile."""
     offer = [(own.header, [(tuple(x.shape), str(x.dtype)) for x in own.tensors])] if own is not None else []
     found = gather(group, offer, list[tuple[Header, list[tuple[tuple[int, ...], str]]]])
     if source not in found:
-        raise NetworkError(_LOST_WITH_RUN)
+        return None
     header, kinds = found[source][0]
     likes = [torch.empty(shape, dtype=dtype_named(name.removeprefix("torch.")), device="meta") for shape, name in kinds]
     saved = SavedRun(header, disk.empty_like(likes))
@@ -37,6 +47,4 @@ def _receive(group: Collectives, own: SavedRun | None, source: int, disk: DiskTe
         for copy, x in zip(saved.tensors, own.tensors, strict=True):
             copy.copy_(x)
     group.broadcast(saved.tensors, [source])
-    if source not in group.labels:
-        raise NetworkError(_LOST_WITH_RUN)
-    return saved
+    return saved if source in gather(group, 0, int) else None

@@ -126,5 +126,5 @@ class SpareCopies:
         known_step = -1 if self.latest is None else self.latest.header.state.global_step
         saved = self._service.call(source, partial(self._receive, known_step))
         if saved is not None and self._source == source:
-            self.latest = saved
             self._on_copy(saved, source)
+            self.latest = saved

@@ -35,6 +35,7 @@ _TIMED_STEPS: Final = 3
 # One machine needs rounds only to save. Before a stop, it asks its rank for one.
 _SECONDS_ALONE: Final = 5.0
 _MAX_STEPS_ALONE: Final = 256
+_DELAYS_ALONE: Final = 400
 
 
 class AllReduce:
@@ -98,7 +99,9 @@ class AllReduce:
             return max(1, lead + (_TIMED_STEPS if use.needs_timing and step < _SECONDS_ALONE else 0))
         is_alone = use.trainer is not None and not use.calls_spares
         if step and is_alone and plan.participants[0].report.data.recipe.ranks == 1:
-            return max(_MIN_STEPS, min(_MAX_STEPS_ALONE, int(_SECONDS_ALONE / step)))
+            # Each round also waits for the spares' answers.
+            steps = max(min(_MAX_STEPS_ALONE, _SECONDS_ALONE / step), _DELAYS_ALONE * state.delay / step)
+            return max(_MIN_STEPS, int(steps))
         seconds = max(_ROUND_SECONDS, state.all_reduce.seconds.get(EXACT, 0.0) / _REPAIRING)
         return MIN_INTERVAL if step * MIN_INTERVAL <= seconds else max(_MIN_STEPS, int(seconds / step))
 
