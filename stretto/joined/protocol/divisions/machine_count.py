@@ -17,6 +17,7 @@ from stretto.hooks.shared.tiles import EXACT
 from stretto.joined.protocol import events, trade_offs
 from stretto.joined.protocol.divisions import step_times
 from stretto.joined.protocol.divisions.balancing import find_workloads
+from stretto.joined.protocol.divisions.step_times import FRESH_STEPS
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.layout import count_weights
 from stretto.joined.protocol.machine_use import Comparison, MachineUse
@@ -29,10 +30,8 @@ from stretto.joined.protocol.sync.step_costs import StepCosts
 
 _LEAST_STEPS_FOR_TIMING: Final = 50
 """In a shorter training, the whole steps would cost too much of the gain."""
-_FRESH_STEPS: Final = 256
-"""An older time of a whole step is measured again before it decides."""
 _TIMING_GROWTH: Final = 4
-"""It is also measured again whenever the training has become this many times as long."""
+"""Whole steps are timed again before an old time decides, and whenever the training has grown by this factor."""
 # Steps that have been shared for a while must first lose this part of their time, or so many seconds.
 _PATIENCE: Final = 0.01
 _PATIENCE_SECONDS: Final = 60.0
@@ -197,7 +196,7 @@ class MachineCount:
             is_known = state.use.is_apart or len(state.all_reduce.timings) >= choosing.FEW_TIMINGS
             if is_known and len(times.shared) < step_times.WINDOWS:
                 return costs.shared
-        is_young = self._step - state.sharing.first < _FRESH_STEPS
+        is_young = self._step - state.sharing.first < FRESH_STEPS
         patience = 0.0 if is_young else min(_PATIENCE_SECONDS, _PATIENCE * self._active[0].report.effort.working)
         return min(times.shared) if len(times.shared) == step_times.WINDOWS and times.lost >= patience else 0.0
 
@@ -208,7 +207,7 @@ class MachineCount:
         if costs.alone:
             is_rare = self._step > _TIMING_GROWTH * times.timed_at
             has_newcomer = any(one.machine not in times.whole for one in self._active)
-            return self._step - times.timed_at > _FRESH_STEPS and (is_slower or is_rare or has_newcomer)
+            return self._step - times.timed_at > FRESH_STEPS and (is_slower or is_rare or has_newcomer)
         steps_left = self._count_steps_left(state)
         exchange = costs.turns * costs.all_reduce[EXACT]
         if steps_left < _LEAST_STEPS_FOR_TIMING:

@@ -16,6 +16,8 @@ from stretto.joined.protocol.trade_offs import count_steps_in_epoch, is_clear_ga
 
 WINDOWS: Final = 2
 """The quickest of so many tells the time of a shared step. Another one may have waited for a lost machine."""
+FRESH_STEPS: Final = 256
+"""For so many steps, the time of a whole step is taken to hold."""
 _LEAST_STEPS: Final = 8
 
 
@@ -25,6 +27,10 @@ def measure(state: RunState, active: Sequence[Participant]) -> StepTimes:
     times = replace(state.use.times, epoch_end=step + count_steps_in_epoch(active[0].report.data))
     if whole := {one.machine: seconds for one in active if (seconds := _time_whole_step(one.report))}:
         times = replace(times, whole=whole, timed_at=step)
+    elif sums := {one.machine: seconds for one in active if (seconds := _add_micro_batches(one.report))}:
+        # Exchanges may slow the micro-batches down, as on shared cores. So a quicker time holds while it is fresh.
+        earlier = times.whole if step - times.timed_at <= FRESH_STEPS else {}
+        times = replace(times, whole={machine: min(x, earlier.get(machine, x)) for machine, x in sums.items()})
     if not state.use.exchanges:
         return replace(times, shared=(), window=Window(), lost=0.0)
     return _time_shared_steps(state, times, active)
@@ -53,11 +59,13 @@ def time_alone(state: RunState, times: StepTimes, active: Sequence[Participant])
 
 
 def _time_whole_step(report: Report) -> float:
+    return report.work.seconds if report.work is not None and report.work.fraction == 1 else report.whole_seconds
+
+
+def _add_micro_batches(report: Report) -> float:
     """A slice may take almost as long as its batch, but micro-batches add up."""
-    if report.work is not None and report.work.fraction == 1:
-        return report.work.seconds
-    if report.whole_seconds or report.parts is None or report.data.division != BATCHES:
-        return report.whole_seconds
+    if report.parts is None or report.data.division != BATCHES:
+        return 0.0
     return max(0.0, report.parts.divided + report.parts.repeated - report.overhead.step)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
@@ -45,8 +46,8 @@ class Notices:
         self._is_resumed = False
         self._has_peaked = False
         self._first_deviation: Reason | None = None
-        self._start: tuple[list[Detail | str], Reason | None] | None = None
-        """The first lines, and the deviation that they name, until the machines are known to share their steps."""
+        self._start: tuple[Sequence[Participant], int] | None = None
+        """The first reports and the number of weights, until the machines are known to share their steps."""
         self._use = MachineUse()
         self._present: dict[int, Status] | None = None
         self._spares: dict[int, Status] = {}
@@ -134,17 +135,19 @@ class Notices:
     def on_start(self, plan: Plan, config: RunConfig, weights: int) -> None:
         if SLICING in config.disabled_shortcuts:
             return  # The line about the new start has said how the machines train.
-        self._start = list(describe_start(plan, config, weights)), find_first_deviation(plan, config)
+        self._start = plan.participants, weights
         if plan.state.use.trainer is not None or not plan.state.use.is_undivided:
-            self._say_start()
+            self._say_start(plan, config)
 
-    def _say_start(self) -> None:
+    def _say_start(self, plan: Plan, config: RunConfig) -> None:
         if self._start is None:
             return
-        lines, self._first_deviation = self._start
+        participants, weights = self._start
         self._start = None
-        for line in lines:
+        plan = dataclasses.replace(plan, participants=participants)
+        for line in describe_start(plan, config, weights):
             self._say(line)
+        self._first_deviation = find_first_deviation(plan, config)
         if self._first_deviation is not None:
             self._said.add(self._first_deviation.cause)
 
@@ -172,7 +175,7 @@ class Notices:
             self._name_deviation(state.all_reduce.deviation)
             if state.round == 1:
                 self._first_deviation = state.all_reduce.deviation or self._first_deviation
-        is_shared = state.use.trainer is None and state.use.chosen is None
+        is_shared = state.use.trainer is None and state.use.chosen is None and self._start is None
         if state.round and division_of(config).allows_all_reduce and state.all_reduce.bits and is_shared:
             self._name_mode(state, config)
         if state.cadence.is_short and config.options.lr_factor is None:
@@ -237,8 +240,8 @@ class Notices:
             self._say(f"{line}. {advice}" if use.comparison.machines > 1 else line)
         elif use.calls_spares and not self._use.calls_spares:
             self._say(describe_call(use.comparison))
-        elif not use.is_undivided:
-            self._say_start()
+        elif not use.is_undivided and use.trainer is None:
+            self._say_start(plan, config)
         self._use = use
 
     def _describe_rates(self, one: Participant, before: RunState, plan: Plan) -> None:

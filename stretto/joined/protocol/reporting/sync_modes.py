@@ -92,8 +92,8 @@ def describe_model(state: RunState, config: RunConfig) -> str:
         return f"they made local steps{after}, {differs}"
     counts = [f"to {bits} bits in {count:,}" for bits, count in sorted(own.rounded_steps.items())]
     how = f"gradients, rounded {' and '.join(counts)} of the steps" if counts else "exact gradients in each step"
-    if state.use.trainer is not None:
-        how = f"{how.removesuffix(' in each step')} in any steps that they shared"
+    if state.use.trainer is not None and not counts:
+        how = "exact gradients in any steps that they shared"
     if deviation := find_deviation(state):
         degree = "not" if deviation.cause in (Cause.UNEQUAL_CHOICES, Cause.UNEQUAL_ENDS) else "not quite"
         return f"they all-reduced their {how}, but the model is {degree} that of one machine: {explain(deviation)}"
