@@ -145,6 +145,7 @@ def choose(monkeypatch):
     monkeypatch.setattr(SpareCopies, "_fetch", fetch)
     monkeypatch.setattr(trade_offs, "is_worth_timing", lambda *_: True)
     monkeypatch.setattr(trade_offs, "is_clear_gain", lambda *_: False)
+    monkeypatch.setattr("stretto.joined.protocol.divisions.step_times.is_clear_gain", lambda *_: False)
     monkeypatch.setattr(trade_offs, "prefers_one_machine", lambda *_: plan["alone"] <= plan["step"] < plan["shared"])
     monkeypatch.setattr(trade_offs, "is_worth_calling_spares", lambda *_: STEPS > plan["step"] >= plan["shared"])
     monkeypatch.setattr("stretto.joined.protocol.divisions.machine_count._PAUSE_SECONDS", 0.0)

@@ -126,7 +126,7 @@ def test_local_steps_that_lose_end_in_one_machine():
 
 
 def test_a_recovered_link_brings_the_spares_back():
-    cluster = run(by_default(PLAIN, (1.0, 1.0), steps=170, planned=LONG), jam(0, 30, 400))
+    cluster = run(by_default(PLAIN, (1.0, 1.0), steps=200, planned=LONG), jam(0, 30, 400))
     assert phases(cluster)[-3:] == ["alone", "calling", "shared"]
     assert_exact(cluster)
 
@@ -192,5 +192,5 @@ def test_another_script_sends_its_weights_if_the_first_one_is_lost_when_sharing_
 
 def test_no_spare_trains_on_from_old_weights_after_the_trainer_has_diverged():
     faults = Fault(8.0, "slow", (0,), pieces=8), Fault(9.0, "nan", (0,))
-    seen = phases(run(by_default(LARGE, steps=90, planned=LONG), *faults, seed=FAR))
+    seen = phases(run(by_default(LARGE, steps=140, planned=LONG), *faults, seed=FAR))
     assert seen[-2:] == ["calling", "alone"]

@@ -30,6 +30,8 @@ def update_speeds(
             found.pop(one.machine, None)
         elif (work := one.report.work) is not None and work.seconds > 0:
             found[one.machine] = work.fraction / work.seconds, global_step
+        elif one.report.whole_seconds and one.machine not in found:
+            found[one.machine] = 1 / one.report.whole_seconds, global_step
     return found
 
 

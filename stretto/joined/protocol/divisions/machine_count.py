@@ -105,6 +105,8 @@ class MachineCount:
         times = state.use.times
         alone = step_times.time_alone(state, times, self._active)
         fraction = find_workloads(self._data.recipe, self._data.division, machines)[1]
+        if alone and len(times.whole) == machines:  # (a slow machine adds little)
+            fraction = max(fraction, 1 / sum(alone / whole for whole in times.whole.values()))
         seconds = own.seconds or dict.fromkeys((EXACT, LEAST_BITS), 0.0)
         if own.timings:
             quickest = choosing.estimate_best(own.timings, own.bits, own.sizes, state.delay)

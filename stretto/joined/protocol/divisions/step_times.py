@@ -19,6 +19,7 @@ WINDOWS: Final = 2
 FRESH_STEPS: Final = 256
 """For so many steps, the time of a whole step is taken to hold."""
 _LEAST_STEPS: Final = 8
+_NOISE_SECONDS: Final = 0.02
 
 
 def measure(state: RunState, active: Sequence[Participant]) -> StepTimes:
@@ -47,7 +48,7 @@ def find_fastest(state: RunState, times: StepTimes, active: Sequence[Participant
     if state.sharing.has_own_loop:  # One that has replayed more than the leader may lack its past.
         rivals = [one for one in rivals if since[one.machine] <= since[leader.machine]]
     fastest = min(rivals, key=lambda one: whole[one.machine])
-    return fastest if is_clear_gain(whole[leader.machine], whole[fastest.machine]) else leader
+    return fastest if is_clear_gain(whole[leader.machine], whole[fastest.machine] + _NOISE_SECONDS) else leader
 
 
 def time_alone(state: RunState, times: StepTimes, active: Sequence[Participant]) -> float:

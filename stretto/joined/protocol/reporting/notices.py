@@ -100,7 +100,8 @@ class Notices:
         for machine in now.keys() - before.keys():
             is_back = now[machine].state not in ("starting", "spare")
             self._returning |= {machine} if is_back else set()
-            self._say(f"machine {now[machine].name} {'is back' if is_back else 'has joined the run'}")
+            role = " as a spare" * (now[machine].state == "spare" and config.may_train_alone)
+            self._say(f"machine {now[machine].name} {'is back' if is_back else 'has joined the run'}{role}")
         self._returning &= {machine for machine, status in now.items() if status.state != "starting"}
 
     def _name_spares(self, statuses: Sequence[Status]) -> None:
@@ -275,7 +276,7 @@ class Notices:
             self._say(Detail(text))
 
     def _describe_changes(self, before: RunState, state: RunState) -> None:
-        if state.use.chosen is not None or state.use.trainer is not None:
+        if state.use.chosen is not None or state.use.trainer is not None or state.use.is_undivided:
             return
         old = before.sharing.assignments[-1]
         new = state.sharing.assignments[-1]

@@ -36,6 +36,7 @@ _TIMED_STEPS: Final = 3
 _SECONDS_ALONE: Final = 5.0
 _MAX_STEPS_ALONE: Final = 256
 _DELAYS_ALONE: Final = 400
+_MAX_SECONDS_ALONE: Final = 15.0
 
 
 class AllReduce:
@@ -100,7 +101,8 @@ class AllReduce:
         is_alone = use.trainer is not None and not use.calls_spares
         if step and is_alone and plan.participants[0].report.data.recipe.ranks == 1:
             # Each round also waits for the spares' answers.
-            steps = max(min(_MAX_STEPS_ALONE, _SECONDS_ALONE / step), _DELAYS_ALONE * state.delay / step)
+            least = min(_DELAYS_ALONE * state.delay, _MAX_SECONDS_ALONE)
+            steps = max(min(_MAX_STEPS_ALONE, _SECONDS_ALONE / step), least / step)
             return max(_MIN_STEPS, int(steps))
         seconds = max(_ROUND_SECONDS, state.all_reduce.seconds.get(EXACT, 0.0) / _REPAIRING)
         return MIN_INTERVAL if step * MIN_INTERVAL <= seconds else max(_MIN_STEPS, int(seconds / step))
