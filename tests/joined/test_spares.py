@@ -18,6 +18,7 @@ from test_parked_weights import large_model as large_model
 from torch import nn
 from torch.utils.data import DataLoader
 
+from stretto.joined.machine.disk import ThisDisk
 from stretto.joined.machine.spare_copies import SpareCopies
 from stretto.joined.protocol import trade_offs
 from stretto.joined.protocol.divisions.machine_count import MachineCount
@@ -44,6 +45,13 @@ def disturb(step, fault, machine):
             os.kill(os.getppid(), signal.SIGKILL)
         if fault in ("machine", "script"):
             os.kill(os.getpid(), signal.SIGKILL)
+
+
+def save_and_rotate(step, machine):
+    (folder := Path(f"out-{machine}")).mkdir(exist_ok=True)
+    torch.save(step, folder / f"step-{step}.pt")
+    torch.save(step, folder / "last.pt")
+    (folder / f"step-{step - 30}.pt").unlink(missing_ok=True)
 
 
 class Model(nn.Sequential):
@@ -106,8 +114,10 @@ def lightning(model, data, on_step, accumulate=1):
     fit(task, DataLoader(data, 32 // accumulate, shuffle=True))
 
 
-def train(loop, machine, *, is_random=False, fault="", awaits_spare=False, noise=0.0, **arguments):
+def train(loop, machine, *, is_random=False, fault="", saves=False, awaits_spare=False, noise=0.0, **arguments):
     def on_step(step):
+        if saves and step in (20, 50, 80):
+            save_and_rotate(step, machine)
         disturb(step, fault, machine)
         if awaits_spare and machine == "1" and Path("called").exists():
             Path("restarted").touch()
@@ -195,6 +205,18 @@ def test_machines_that_have_begun_apart_can_share_their_steps(join, slow_link, c
 def test_the_run_survives_its_only_trainer_with_the_scripts_bits(join, fault, result):
     said = compare(join, "plain", is_random=True, fault=fault, result=result).said
     assert ("machine 1 continues from the last copy" in said) == (result == 1)
+
+
+def test_a_spare_has_the_trainers_files_and_none_of_their_earlier_versions(join, monkeypatch):
+    def mirror_now(self, statuses, state, original=ThisDisk.on_statuses):
+        original(self, statuses, state)
+        if state.use.is_spare(self._machine):
+            self._result.mirror(self._machine, 0)
+
+    monkeypatch.setattr(ThisDisk, "on_statuses", mirror_now)
+    compare(join, "plain", "--output=out-{machine}", saves=True)
+    assert sorted(path.name for path in Path("out-1").rglob("*.pt")) == ["last.pt", "step-80.pt"]
+    assert torch.load("out-1/last.pt") == 80
 
 
 def test_an_error_of_the_script_is_tried_on_only_one_spare(join):

@@ -240,9 +240,22 @@ class MachineResult:
             if self._service is None or not self._may_mirror or is_shared:
                 return
             self._mirror = folder
-            progress = CopyProgress(f"fetching {folder}", logger.debug)
-            receive = partial(output_folder.receive, folder, make_room=partial(self.take_back, folder))
-            self._remove_outdated(folder, self._service.call(source, lambda stream: receive(stream, stream, progress)))
+            self._service.call(source, partial(self._receive_mirror, folder))
+
+    def _receive_mirror(self, folder: Path, stream: Stream) -> None:
+        """Only the first copy keeps what was in its way. Otherwise each version of each file would fill the disk."""
+        is_shared = True
+
+        def make_room() -> None:
+            nonlocal is_shared
+            is_shared = False
+            self.take_back(folder)
+
+        progress = CopyProgress(f"fetching {folder}", logger.debug)
+        may_replace = (lambda _: True) if self._mirrored else None
+        copy = output_folder.receive(folder, stream, stream, progress, make_room, may_replace)
+        if not is_shared:
+            self._remove_outdated(folder, copy)
 
     def _remove_outdated(self, folder: Path, copy: Copy) -> None:
         """Remove what an earlier copy has brought, and the trainer has deleted since, such as old checkpoints."""
