@@ -165,7 +165,9 @@ class ThisDisk(Disk):
         state = change() if self._saver is None else self._saver.advance(change)
         if not self._model.skipped_rounds:
             if state.round > self._state_of_weights.round:
-                self._lacks_loop_tensors = state.use.has_trained and self._trainer is None and state.round > 1
+                self._lacks_loop_tensors = (
+                    state.use.has_trained and self._trainer is None and not state.use.is_undivided
+                )
                 self._copied_at = time.monotonic()
                 self._copy_seconds.append(self._copied_at - begun)
             self._state_of_weights = state

@@ -103,8 +103,9 @@ class Rounds:
         if own is not None and plan.state.use.is_spare(own.script.machine) and not new:
             own = None  # Its script is about to be stopped.
         is_all_reduced = self._mode(state).is_synchronous and self._mode(plan.state).is_synchronous
-        may_skip = is_all_reduced and use.trainer == plan.state.use.trainer and may_only_compare(plan, statuses)
-        if may_skip and self._are_weights_equal(plan, statuses, own):
+        has_copy = use.trainer == plan.state.use.trainer or use.is_apart  # (a new trainer makes one for its spares)
+        may_skip = is_all_reduced and has_copy and may_only_compare(plan, statuses)
+        if may_skip and (not _sends_weights(plan, statuses) or self._are_weights_equal(plan, statuses, own)):
             return self._run_without_weights(state, plan, statuses, own)
         unites_scripts = use.is_apart and plan.is_exact and _sends_weights(plan, statuses)
         if unites_scripts and not self._are_weights_equal(plan, statuses, own):
@@ -144,11 +145,11 @@ class Rounds:
         return after
 
     def _are_weights_equal(self, plan: Plan, statuses: Sequence[Status], own: SyncPoints | None) -> bool:
-        """Return whether all scripts have finite weights, and the same if they must. Only a checksum travels."""
+        """Return whether all scripts have the same finite weights. Only a checksum leaves their devices."""
         digest = own.script.digest_weights() if own is not None and own.script.machine in plan.weights else None
         found = gather(self._group, () if digest is None else (digest,), tuple[int, ...])
         digests = {found[s.label] for s in statuses if s.machine in plan.weights and s.label in found}
-        return bool(digests) and all(digests) and (len(digests) == 1 or not _sends_weights(plan, statuses))
+        return len(digests) == 1 and all(digests)
 
     def _run_without_weights(
         self, state: RunState, plan: Plan, statuses: Sequence[Status], own: SyncPoints | None
@@ -247,11 +248,14 @@ class Rounds:
     def _give_weights(
         self, before: RunState, after: RunState, plan: Plan, changed: Sequence[Block], own: SyncPoints
     ) -> bool:
-        """Let this machine's script read the result. Return whether it has read all weights."""
+        """Let this machine's script read the result. Return whether it has all weights of the run."""
         machine = own.script.machine
         is_rejected = machine in plan.rejected
         if is_rejected and plan.has_diverged:
             return False
+        if machine == after.use.trainer and machine in plan.weights and not (own.report and own.report.new):
+            own.give([], after)  # They are its own.
+            return True
         slots = dict.fromkeys(block.slot for block in changed) if machine in plan.weights else self._weights.slots
         own.give(slots, after, repairs=is_rejected or before.of(machine).needs_repair)
         return len(slots) == len(self._weights.slots)
