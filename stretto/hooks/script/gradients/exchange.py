@@ -91,7 +91,8 @@ class GradientExchange:
     @property
     def seed(self) -> int | None:
         """Equal on all machines, and new after each all-reduce; None while each machine has its own gradients."""
-        return self._seed if self._controller.all_reduce.is_enabled else None
+        controller = self._controller
+        return self._seed if controller.all_reduce.is_enabled and not controller.training.is_alone else None
 
     def begin_backward(self) -> None:
         """Send early, if this pass is likely the last. Several ranks would yet average their gradients among them."""
