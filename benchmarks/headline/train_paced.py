@@ -22,7 +22,8 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 from torch.utils.data import DataLoader, Dataset
 
 _WIDTH: Final = 64
-_PLANNED_STEPS: Final = 2000
+PLANNED_STEPS: Final = 2000
+_TIMED_MILLISECONDS: Final = 28_000
 _DISTINCT_SAMPLES: Final = 4096
 _RANKS: Final = int(os.environ.get("WORLD_SIZE", "1"))
 _M_TRIM_THRESHOLD: Final = -1
@@ -97,7 +98,7 @@ class Samples(Dataset[dict[str, Tensor]]):
     """One epoch for the planned steps."""
 
     def __init__(self, recipe: Recipe) -> None:
-        self._count = _PLANNED_STEPS * recipe.accumulation * recipe.batch
+        self._count = PLANNED_STEPS * recipe.accumulation * recipe.batch
         self._samples = [{"x": x, "labels": x.argmax()} for x in torch.randn(_DISTINCT_SAMPLES, _WIDTH)]
 
     def __len__(self) -> int:
@@ -108,12 +109,13 @@ class Samples(Dataset[dict[str, Tensor]]):
 
 
 class Stopwatch:
-    """Times the second half of the steps, until the script could save its model."""
+    """Times the second half of the steps, or their last half minute, until the script could save its model."""
 
-    def __init__(self, steps: int) -> None:
+    def __init__(self, steps: int, recipe: Recipe) -> None:
         self._left = steps
-        self._timed = steps // 2
+        self._timed = min(steps // 2, round(_TIMED_MILLISECONDS / recipe.milliseconds[-1] / recipe.accumulation))
         self._begun = self._read_clocks()
+        self._ends: list[float] = []
 
     @staticmethod
     def _read_clocks() -> numpy.ndarray:
@@ -124,6 +126,7 @@ class Stopwatch:
     def count_step(self) -> bool:
         """Return whether that was the last one."""
         self._left -= 1
+        self._ends.append(time.perf_counter())
         if self._left == self._timed:
             self._begun = self._read_clocks()
         return not self._left
@@ -131,7 +134,8 @@ class Stopwatch:
     def report(self, model: nn.Module) -> None:
         model.state_dict()  # (if shared steps were local, this waits for an exchange)
         seconds, idle = self._read_clocks() - self._begun
-        print(f"{1000 * seconds / self._timed:.1f} ms per step, {idle / seconds:.3f} idle")
+        loop = time.perf_counter() - self._ends[1]
+        print(f"{1000 * seconds / self._timed:.1f} ms per step, {idle / seconds:.3f} idle, {loop:.2f} s after step 2")
 
 
 def _run_loop(model: Any, optimizer: LightOptimizer, stopwatch: Stopwatch, *, sends_float16: bool) -> None:
@@ -196,7 +200,7 @@ def train(recipe: Recipe, steps: int, *, sends_float16: bool) -> None:
     _keep_freed_memory()
     torch.manual_seed(0)
     model = Model(recipe)
-    stopwatch = Stopwatch(steps)
+    stopwatch = Stopwatch(steps, recipe)
     run = _run_trainer if recipe.has_trainer else _run_loop
     run(model, LightOptimizer(model.parameters(), {"lr": 1e-3}), stopwatch, sends_float16=sends_float16)
     stopwatch.report(model)

@@ -97,6 +97,8 @@ def test_the_times_of_short_steps_are_the_measured_ones() -> None:
     def show(recipe: str, system: str, place: str) -> str:
         runs = gpu_pace.select(paces, recipe, system, place)
         shown = f"{median(run.milliseconds for run in runs):,.0f}"
+        if any(gpu_pace.ONE_MACHINE in run.exchange for run in runs):
+            return f"[{shown}]"
         return f"({shown})" if any(re.search("local|epochs", run.exchange) for run in runs) else shown
 
     for name, recipe in train_paced.RECIPES.items():
