@@ -3,6 +3,7 @@
 ``STRETTO_TEST_SEEDS=1000:1200`` draws other trainings. With ``--junit-xml``, each case records its outcome.
 """
 
+import math
 import os
 import re
 import shlex
@@ -49,7 +50,7 @@ class Comparison:
         tolerance = rounding + (0.05 if self.training.precision == "bfloat16" else 2e-4)
         assert (self.joined["update"] - self.alone["update"]).norm() <= tolerance * self.alone["update"].norm()
         assert self.joined["logged"] == pytest.approx(self.alone["logged"], rel=tolerance, abs=1e-6)
-        assert WARNING not in self.said and "missed no sample" in self.said
+        assert WARNING not in self.said and re.search("missed no sample|one machine has made", self.said)
 
 
 @pytest.fixture
@@ -86,6 +87,21 @@ def test_a_training_is_that_of_the_script_alone_or_says_what_differs(compare, se
         assert CLAIM not in both.said
     else:
         both.assert_equal()
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_training_that_one_machine_takes_over_is_that_of_the_script_alone(compare, seed, monkeypatch):
+    monkeypatch.delenv("_STRETTO_KEEP_MACHINES")
+    monkeypatch.setattr("stretto.joined.protocol.trade_offs._FEW_SECONDS", -math.inf)
+    monkeypatch.setattr("stretto.joined.protocol.divisions.machine_count._LEAST_STEPS_FOR_TIMING", 0)
+    monkeypatch.setattr("stretto.joined.protocol.divisions.step_times._NOISE_SECONDS", math.inf)
+    monkeypatch.setattr("stretto.joined.protocol.trade_offs._RESTART_SECONDS", math.inf)
+    monkeypatch.setattr("stretto.joined.protocol.sync.choosing.prefers_apart", lambda *_: seed % 2 == 0)
+    drawn = [generated_scripts.draw_sliced(seed), generated_scripts.draw_accumulating(seed), {"masks": False}][seed % 3]
+    both = compare("--divide=auto", seed=seed, **drawn | {"failure": "", "epochs": 5, "last_step": 24})
+    assert "trains alone" in both.said and "It matches" in both.said
+    both.assert_equal()
 
 
 @pytest.mark.sampled(2)

@@ -57,7 +57,8 @@ def join(monkeypatch, tmp_path, capfd):
             main(["join", f"--local={machines}", *["--all-output"] * shows_all, *options, "--", *words])
         said = capfd.readouterr().err
         print(said)
-        assert "matches single-machine" not in said or "the model is that of one machine" in said or not shows_all
+        has_reason = "the model is that of one machine" in said or "one machine has made" in said
+        assert "matches single-machine" not in said or has_reason or not shows_all
         return Ended(ending.value.code, said)
 
     return run

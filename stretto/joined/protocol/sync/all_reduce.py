@@ -48,7 +48,7 @@ class AllReduce:
     def amend(self, before: RunState, plan: Plan, statuses: Sequence[Status], slots: Iterable[Slot]) -> Plan:
         """Each round is full. It compares the weights, and takes the uncompressed mean of those that differ."""
         plan = plan.after(*_find_deviations(plan))
-        if any(one.report.data.slices_unknown_loss for one in plan.participants):
+        if not plan.has_whole_steps and any(one.report.data.slices_unknown_loss for one in plan.participants):
             plan = plan.after(events.UnknownLossSliced())
         if any(one.report.hides_gradients for one in plan.participants):
             plan = plan.after(events.ObstacleFound(because(Cause.HIDDEN_GRADIENTS)))
