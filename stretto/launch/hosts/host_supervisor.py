@@ -82,6 +82,7 @@ class HostSupervisor:
         self._is_joined = bool(run.job.command)
         self._identity, self._notices = run.hosts[index].identity, Notices(run, self._print)
         self._has_failed = self._has_named_missing = False
+        self._seen: object = None
         self._successor = ""
         """Another run that a lost host has begun with the same invitation."""
 
@@ -198,7 +199,8 @@ class HostSupervisor:
     def _poll(self, agents: HostAgents) -> None:
         """Attend to the processes for a moment, and publish what has become of them."""
         until = monotonic() + _STEP_SECONDS
-        while monotonic() < until:
+        agents.supervisor.poll()
+        while not self._pop_news(agents) and monotonic() < until:
             agents.supervisor.poll()
         run = self._peers.situation().run
         name = run.hosts[self._index].name
@@ -217,6 +219,16 @@ class HostSupervisor:
             succeeded = frozenset(agent.label for agent in status.agents if agent.state == "finished")
             self._peers.update(replace(run, succeeded=succeeded))
         self._peers.dial_new_hosts()
+
+    def _pop_news(self, agents: HostAgents) -> bool:
+        """Return whether something has changed while no agent runs here. A start and an end take several such turns."""
+        before = self._seen
+        if agents.has_process:
+            self._seen = None
+            return False
+        situation = self._peers.situation()
+        self._seen = agents.key, situation.run, dict(situation.statuses)
+        return self._seen != before
 
     def _save(self) -> Run:
         run = self._peers.situation().run
