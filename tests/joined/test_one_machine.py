@@ -228,12 +228,12 @@ def test_a_framework_keeps_its_weights_through_three_crashes(join, loop, package
 
 @pytest.mark.usefixtures("large_model")
 def test_a_crash_inside_a_round_goes_back_to_the_last_copy(join, monkeypatch):
-    def digest_weights(script, digest=RunningScript.digest_weights):
+    def write(script, blocks, original=RunningScript.write, **options):
         if script.global_step > 45 and not script.predecessors:
             script._command.kill()
-        return digest(script)
+        original(script, blocks, **options)
 
-    monkeypatch.setattr(RunningScript, "digest_weights", digest_weights)
+    monkeypatch.setattr(RunningScript, "write", write)
     assert compare(join, "plain", ()).count(RESTART) == 1
 
 
