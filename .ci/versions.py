@@ -273,7 +273,7 @@ class MixedRun:
             self._step("its help", stretto, "join", "--help")
         with tempfile.TemporaryDirectory() as results:
             command = each / "bin" / "python", script, results, "{machine}"
-            self._step("join", stretto, "join", "--local=2", "--restarts=0", "--", *command)
+            self._step("join", stretto, "join", "--local=2", "--share=1,1", "--restarts=0", "--", *command)
             print(self._step("one model", sys.executable, script, results), end="")
 
     def _step(self, title: str, *command: str | Path) -> str:
