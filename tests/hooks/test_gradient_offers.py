@@ -72,5 +72,5 @@ def test_any_write_through_data_after_an_early_send_counts(rank, edit):
 
 
 def test_the_offers_tell_the_usual_number_of_backward_passes_of_recent_steps(rank):
-    turns = [rank.step(passes=passes).turns for passes in (1, 1, 9, 1, 1, 1, 1, 1, 4, 4, 4, 4)]
-    assert turns == [1] * 11 + [4]
+    all_reduces = [rank.step(passes=passes).all_reduces for passes in (1, 1, 9, 1, 1, 1, 1, 1, 4, 4, 4, 4)]
+    assert all_reduces == [1] * 11 + [4]

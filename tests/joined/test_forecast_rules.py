@@ -25,7 +25,7 @@ SLICED = PLAIN | {"is_mean": True, "slices": 8}
 QUICK = SLICED | {"millions": 20, "seconds": 0.1}
 
 
-def profile(millions=1, seconds=8.0, repeated=0.0, spread=0.0, turns=1, has_loader=True, options=None, **recipe):
+def profile(millions=1, seconds=8.0, repeated=0.0, spread=0.0, all_reduces=1, has_loader=True, options=None, **recipe):
     options = Options(**{"divide": "auto"} | (options or {}))
     recipe = Recipe(**{"framework": "Trainer", "micro_batches": 8, "batch_size": 8, "steps": 1600} | recipe)
     data = DataState(
@@ -45,7 +45,7 @@ def profile(millions=1, seconds=8.0, repeated=0.0, spread=0.0, turns=1, has_load
         first_step=0,
         step_seconds=seconds,
         is_warm=True,
-        gradients=GradientProfile(sizes=sizes, turns=turns, encoding=0.0, decoding=0.0, hidden=0.0),
+        gradients=GradientProfile(sizes=sizes, all_reduces=all_reduces, encoding=0.0, decoding=0.0, hidden=0.0),
     )
 
 
@@ -112,7 +112,7 @@ def test_the_advice_names_an_all_reduce_that_gains_where_the_default_trains_anot
 def test_a_forecast_follows_the_rules_of_a_run(monkeypatch):
     monkeypatch.setitem(choosing._TOLERATED, 4, 5.0)
     assert estimate(profile(60), 2, SLOW).bits == 4
-    assert estimate(profile(5, turns=4), 2, SLOW).bits == 8
+    assert estimate(profile(5, all_reduces=4), 2, SLOW).bits == 8
 
 
 def test_a_named_all_reduce_stays_exact_whatever_it_costs():

@@ -45,10 +45,10 @@ class Machines:
             self.bits.append(precision.bits)
         return Sum([0])
 
-    def offer(self, *changes, turn=0):
+    def offer(self, *changes, ordinal=0):
         """Each machine makes the usual offer of the present step, with its changes."""
         self._group.labels = range(len(changes))
-        usual = replace(OFFER, global_step=self._step, turn=turn, fraction=1 / len(changes))
+        usual = replace(OFFER, global_step=self._step, ordinal=ordinal, fraction=1 / len(changes))
         statuses = [
             Status(
                 label=machine,
@@ -91,17 +91,17 @@ def test_gradients_that_are_not_finite_travel_exactly_unless_a_scaler_skips_them
     assert machines.bits == bits
 
 
-@pytest.mark.parametrize(("turns", "bits"), [(1, 4), (6, 8)])
-def test_many_backward_passes_rule_out_4_bits_only_while_they_last(turns, bits):
+@pytest.mark.parametrize(("all_reduces", "bits"), [(1, 4), (6, 8)])
+def test_many_backward_passes_rule_out_4_bits_only_while_they_last(all_reduces, bits):
     machines = Machines("allreduce(codec=scaled_int4)")
-    usual = {"turns": turns}
+    usual = {"all_reduces": all_reduces}
     machines.step({}, {})
-    for turn in range(1, 6):
-        machines.offer({}, {}, turn=turn)
+    for ordinal in range(1, 6):
+        machines.offer({}, {}, ordinal=ordinal)
     assert machines.bits == [4, 4, 4, 8, 8, 8]
     machines.step(usual, usual)
     machines.step(usual, usual)
-    assert machines.bits[-1] == bits and machines.state.all_reduce.turns == turns
+    assert machines.bits[-1] == bits and machines.state.all_reduce.all_reduces == all_reduces
 
 
 @pytest.mark.parametrize(

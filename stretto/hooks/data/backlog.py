@@ -24,7 +24,7 @@ class Backlog:
     Attributes:
         waits: by index, the epochs in a row in which a sample was not trained.
         vacant: the shards that no machine trains.
-        owners: the machine of each position in a cycle of turns.
+        owners: the machine of each position in a cycle of the interleaving.
     """
 
     waits: Mapping[Any, int]

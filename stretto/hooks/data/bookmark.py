@@ -11,8 +11,8 @@ from weakref import WeakKeyDictionary
 
 from ..messages.data import DataOrder, Reading, Shortfall
 from .backlog import find_backlog
+from .interleaving import Interleaving
 from .passes import DataProgress, Pass
-from .turns import Turns
 
 _READ_AHEAD: Final = 3
 """A script may draw this many batches before it needs them. If it draws more for its first step, it skips them."""
@@ -27,9 +27,9 @@ class Bookmark:
         left_out_steps: those that the batches would have made which the script did not get.
     """
 
-    def __init__(self, progress: DataProgress, turns: Turns) -> None:
+    def __init__(self, progress: DataProgress, interleaving: Interleaving) -> None:
         self._progress = progress
-        self._turns = turns
+        self._interleaving = interleaving
         self._pass: Pass | None = None
         self._counted = WeakKeyDictionary[Pass, int]()
         self._passes = self._epoch = self._position = self._trained = self.skipped_over = self.left_out_steps = 0
@@ -90,7 +90,7 @@ class Bookmark:
         if current is None or shortfall is None or shortfall.epoch != self._epoch or not self._progress.ends_epoch:
             return
         if current.may_be_shortened and self._is_regular:
-            backlog = find_backlog(current.order.indices, current.order.backlog, shortfall, self._turns.owners)
+            backlog = find_backlog(current.order.indices, current.order.backlog, shortfall, self._interleaving.owners)
             current.source.backlog = backlog if backlog.waits else None
 
     def _shorten(self) -> None:

@@ -108,7 +108,7 @@ class Loaders:
         if current.divided and current.source.is_stream:
             _refuse_unordered(loader, current.source)
             batches = StreamShard(make_iterator, self.seat, current.order)
-            current.skipped += self.seat.turns.count(restored_batches(batches.inner))
+            current.skipped += self.seat.interleaving.count(restored_batches(batches.inner))
             return current, batches
         if current.divided and self.sources.choice == "auto" and not (current.source.is_named or current.restored):
             current.order.withheld = []
@@ -132,7 +132,7 @@ class Loaders:
         current.stride = math.prod(x.num_processes for x in wrappers if not getattr(x, "split_batches", True))
         if current.source.size and not current.source.is_stream and is_divided_by_samples(batches):
             current.stride *= batches.batch_size * getattr(batches.sampler, "num_replicas", 1)
-            current.samples = self.seat.turns.count(current.source.size)
+            current.samples = self.seat.interleaving.count(current.source.size)
 
     def _describe(self, loader: DataLoader[Any]) -> Pass:
         source = self.sources.of(loader)

@@ -26,6 +26,7 @@ from .checks.comparisons import Comparisons
 from .checks.notes import DataWarnings
 from .checks.probes import has_position
 from .checks.resumes import ResumeChecks
+from .interleaving import Interleaving
 from .lazy_batches import can_defer
 from .lazy_loading import LazyLoading
 from .loaders import Loaders
@@ -36,7 +37,6 @@ from .shuffle_state import ShuffleState
 from .single_batch import load_batch
 from .slices import Slices
 from .sources import Source, Sources
-from .turns import Turns
 from .watch import Watch
 
 
@@ -51,7 +51,7 @@ class RankData:
         self._say = say
         self._choice = options.data
         self.controller = StepController(settings)
-        shard = Turns(settings.machine, settings.shares or [1] * settings.machines)
+        shard = Interleaving(settings.machine, settings.shares or [1] * settings.machines)
         training = self.controller.training if settings.keeps_shuffle else None
         streams = RandomStreams(settings.machine, training, demands_orders=options.gradient_bits is not None)
         self._seat = Seat(settings.machine, settings.machines, streams, shard, self.controller, settings.fills_shares)
@@ -245,7 +245,7 @@ class RankData:
     def shortening(self) -> float:
         """How many times as many steps the present epoch has on one machine. It is never too high."""
         current = self._progress.leading
-        inverse = float(1 / self._seat.turns.part)
+        inverse = float(1 / self._seat.interleaving.part)
         if current is None or not current.length:
             return inverse
         batches = inverse * (current.length - 1) + 1  # (this shard may have one batch more than the others)

@@ -20,13 +20,13 @@ from ..shared.unrecorded import unrecorded
 from ..step.controller import StepController
 from .backlog import MAX_SAMPLES
 from .digests import HEAD, digest, length_of, summarize
+from .interleaving import Interleaving
 from .orders import Cursor, Order
 from .random_streams import CommonState, RandomStreams, is_main_thread
-from .turns import Turns
 
 _STATE_METHODS: Final = ("state_dict", "load_state_dict", "update_state_dict")
 _POSITION: Final = "stretto_position"
-_WHOLE: Final = Turns(0, [1])
+_WHOLE: Final = Interleaving(0, [1])
 
 
 @dataclass(frozen=True)
@@ -36,7 +36,7 @@ class Seat:
     machine: int
     machines: int
     streams: RandomStreams
-    shard: Turns
+    shard: Interleaving
     controller: StepController
     may_fill: bool = False
 
@@ -48,14 +48,14 @@ class Seat:
     @property
     def fills(self) -> bool:
         """Whether a shard that would lack a batch gets the last position of the epoch too. Then all end together."""
-        return self.may_fill and self.turns.are_equal
+        return self.may_fill and self.interleaving.are_equal
 
     def count(self, length: int) -> int:
         """Return the length of this machine's shard, after filling."""
-        return -(-length // self.turns.period) if self.fills else self.turns.count(length)
+        return -(-length // self.interleaving.period) if self.fills else self.interleaving.count(length)
 
     @property
-    def turns(self) -> Turns:
+    def interleaving(self) -> Interleaving:
         """This machine's positions in an epoch. Without a shard, it goes through all of them."""
         return self.shard if self.has_shard else _WHOLE
 
@@ -81,7 +81,7 @@ def divide(sampler: Any, seat: Seat, order: Order, *, is_padded: bool = False) -
     if type(sampler) is DistributedSampler:
         if order.digest is None:  # len() also comes here, perhaps after set_epoch() for the next pass
             order.digest = digest(length_of(sampler.dataset), sampler.shuffle and sampler.seed + sampler.epoch)
-        return _RankShard(_copy_with(sampler), seat.turns, order)
+        return _RankShard(_copy_with(sampler), seat.interleaving, order)
     return (_SampleShard if _is_plain_sampler(sampler) else _BatchShard)(sampler, seat, order)
 
 
@@ -105,7 +105,7 @@ def find_rest(whole: Any, order: Order, seat: Seat, *, is_padded: bool = False) 
     count = max(1, len(whole) - own)
     size = len(rest)
     if whole.drop_last:  # (the shard may have dropped some samples, too)
-        rest = [*rest, *islice(seat.turns.select(order.indices), own * whole.batch_size, None)]
+        rest = [*rest, *islice(seat.interleaving.select(order.indices), own * whole.batch_size, None)]
         size = min(len(rest), count * whole.batch_size)
     batches = (rest[at * size // count : (at + 1) * size // count] for at in range(count))
     return _Rest(filter(None, batches), whole.batch_size)
@@ -176,16 +176,16 @@ def _follow(cursor: Cursor, batches: Iterator[Any]) -> Iterator[Any]:
 
 @dataclass
 class _RankShard:
-    """The ranks take turns in their machine's shard, so that the shard does not depend on their number."""
+    """The ranks alternate in their machine's shard, so that the shard does not depend on their number."""
 
     sampler: Any
-    turns: Turns
+    interleaving: Interleaving
     order: Order
 
     def __len__(self) -> int:
         """As with more ranks, the last step is filled or dropped. Equal shards thus have equal lengths."""
         size = len(self.sampler.dataset)
-        shard = self.turns.part * size if self.turns.are_equal else self.turns.count(size)
+        shard = self.interleaving.part * size if self.interleaving.are_equal else self.interleaving.count(size)
         return (math.floor if self.sampler.drop_last else math.ceil)(shard / int(self.sampler.num_replicas))
 
     def __iter__(self) -> Iterator[int]:
@@ -193,13 +193,13 @@ class _RankShard:
         size = len(self.sampler.dataset)
         whole = list(_copy_with(own, num_replicas=1, rank=0, num_samples=size, total_size=size))
         order = self.order.arrange(whole) if size <= MAX_SAMPLES else whole
-        turns = range(own.rank, len(self) * own.num_replicas, own.num_replicas)
-        if self.order.withheld is not None and self.turns.period > 1:
-            taken = {self.turns.position(turn) % size for turn in range(len(self) * own.num_replicas)}
+        places = range(own.rank, len(self) * own.num_replicas, own.num_replicas)
+        if self.order.withheld is not None and self.interleaving.period > 1:
+            taken = {self.interleaving.position(place) % size for place in range(len(self) * own.num_replicas)}
             rest = [index for at, index in enumerate(order) if at not in taken]
             rest += order[: -len(rest) % own.num_replicas]
             self.order.withheld = rest[own.rank :: own.num_replicas]
-        return iter([order[self.turns.position(turn) % size] for turn in turns])
+        return iter([order[self.interleaving.position(place) % size] for place in places])
 
 
 @dataclass
@@ -213,7 +213,7 @@ class _SampleShard:
     """The batch size, and ``drop_last``."""
 
     def __len__(self) -> int:
-        own = self.seat.turns.count(len(self.sampler))
+        own = self.seat.interleaving.count(len(self.sampler))
         (size, drops_last) = self.batching
         is_one_short_of_a_batch = (own + drops_last) % size == 0
         return self.seat.count(len(self.sampler)) if is_one_short_of_a_batch else own
@@ -237,12 +237,12 @@ class _SampleShard:
             if uses_global_generator and not self.seat.has_shard:
                 self.order.redraw = self._redraw
         last = None
-        for last, is_own in self.seat.turns.label(chain(first, indices)):
+        for last, is_own in self.seat.interleaving.label(chain(first, indices)):
             if is_own:
                 yield last
             else:
                 self.order.withhold(last)
-        if len(self) > self.seat.turns.count(len(self.sampler)):
+        if len(self) > self.seat.interleaving.count(len(self.sampler)):
             yield self.order.fill_with(last)
 
     def _redraw(self, state: torch.Tensor | None) -> None:
@@ -304,7 +304,7 @@ class ShardIterator:
     def __init__(
         self, start: Callable[[], Iterator[Any]], seat: Seat, order: Order, check: Callable[[Any], None] | None = None
     ) -> None:
-        self._turns = seat.turns
+        self._interleaving = seat.interleaving
         self._order = order
         self._check = check
         self._common = CommonState(seat.streams, order.peek_seed())
@@ -314,7 +314,7 @@ class ShardIterator:
             self.inner: Any = start()
         self._position = restored_batches(self.inner)
         delegate_state(self, self.inner)
-        if hasattr(self.inner, "load_state_dict") and not self._turns.are_equal:
+        if hasattr(self.inner, "load_state_dict") and not self._interleaving.are_equal:
             self.state_dict = self._save
             self.load_state_dict = self._load
 
@@ -332,18 +332,18 @@ class ShardIterator:
     def __next__(self) -> Any:
         if not self._head:  # not in __init__, because loaders also make iterators that they never use
             self._order.take_seed()
-        turn = self._turns.count(self._position)
+        place = self._interleaving.count(self._position)
         own = []
         others = []
         with self._common:
-            for batch in islice(self.inner, self._turns.end(turn) - self._position):
-                if self._position == self._turns.position(turn):
+            for batch in islice(self.inner, self._interleaving.end(place) - self._position):
+                if self._position == self._interleaving.position(place):
                     own = [batch]
                 else:
                     others = [batch]
                     self._order.withhold(batch)
                 self._note(batch)
-        if len(self._head) == HEAD or self._position < self._turns.end(turn):
+        if len(self._head) == HEAD or self._position < self._interleaving.end(place):
             self._order.digest = self._order.digest or digest(self._head)
         if others and not own and self._fills:
             return self._order.fill_with(others[0])
@@ -380,7 +380,7 @@ def restored_batches(iterator: object) -> int:
 class _RepeatedGroups:
     """Refuses a sampler that repeats its batches, as those of GRPO and of on-policy distillation do.
 
-    Its script uses only some of the repeats, so machines that take turns would train the same samples.
+    Its script uses only some of the repeats, so machines that alternate would train the same samples.
     """
 
     def __init__(self, sampler: object) -> None:

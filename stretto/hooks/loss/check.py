@@ -54,7 +54,7 @@ class LossCheck:
         self._weighing = Weighing(data.controller, data.slices, say)
         self._watcher = Watcher()
         self._thread: int | None = None  # The one that has created the optimizer.
-        self._turn = 0
+        self._ordinal = 0
         self._steps_left = _STEPS
         self._passes = 0
         self._awaits_formula = False
@@ -177,10 +177,10 @@ class LossCheck:
         return self._slices.are_cut or self._controller.training.may_lack_micro_batches
 
     def _end_batch(self) -> None:
-        if self._turn and self._watcher.trace is not None:
+        if self._ordinal and self._watcher.trace is not None:
             with without_modes():
                 self._watcher.trace.end_batch()
-        self._turn = 0
+        self._ordinal = 0
 
     def on_step(self) -> None:
         if self._is_paused:
@@ -191,8 +191,8 @@ class LossCheck:
             if self._watcher.trace is not None:
                 self._drop_trace()
             return
-        if self._batches.thread != self._thread:  # (it reads ahead, so its batches do not tell the turns)
-            self._turn = 0
+        if self._batches.thread != self._thread:  # (it reads ahead, so its batches do not tell the passes)
+            self._ordinal = 0
         if self._steps_left and self._batches.thread is not None:
             self._steps_left -= 1
             if not self._steps_left:
@@ -213,21 +213,21 @@ class LossCheck:
             elif work.plan is None:
                 work.weigh_by_count(None)
             yield
-        self._turn += 1
+        self._ordinal += 1
         if self._findings.obstacle or (self._passes >= _PASSES and not self._awaits_formula):
             self._end_test()
         self._watcher.update()
 
     def _examine(self, loss: object, batch: Batch, hooks: ExitStack) -> None:
-        turn = self._turn if self._controller.training.recipe.micro_batches == 1 else 0
+        ordinal = self._ordinal if self._controller.training.recipe.micro_batches == 1 else 0
         self._skips.on_backward(batch)
         self._needs_whole_batch &= batch.sliced is not None
         try:
             if not (isinstance(loss, Tensor) and loss.numel() == 1 and loss.grad_fn is not None):
                 raise ObstacleError("its backward pass does not begin with a single loss")
             if self._watcher.trace is not None:
-                self._test(self._watcher.trace, loss, turn, batch)
-            doubt = self._weighing.weigh(self._findings, loss, turn, batch, hooks)
+                self._test(self._watcher.trace, loss, ordinal, batch)
+            doubt = self._weighing.weigh(self._findings, loss, ordinal, batch, hooks)
             if doubt is None:
                 self._await_formula()
             elif doubt and not (self._findings.is_complete or self._is_forced or count_ranks() > 1):
@@ -238,7 +238,7 @@ class LossCheck:
             self._refuse(f"the graph of its loss cannot be read ({error})", batch)
         self._publish()
 
-    def _test(self, trace: Trace, loss: Tensor, turn: int, batch: Batch) -> None:
+    def _test(self, trace: Trace, loss: Tensor, ordinal: int, batch: Batch) -> None:
         self._passes += 1
         trace.mark_graph()
         if trace.failure:
@@ -249,7 +249,7 @@ class LossCheck:
         self._findings.compare_views(trace.views)
         self._findings.new_data = trace.new_data
         self._findings.has_batch_norm |= trace.has_batch_norm
-        if (reference := self._findings.add(loss, turn, batch.samples)) is None:
+        if (reference := self._findings.add(loss, ordinal, batch.samples)) is None:
             return
         self._needs_whole_batch |= reference.has_sums and batch.sliced is not None
         if self._awaits_formula:

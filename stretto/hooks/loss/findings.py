@@ -10,7 +10,7 @@ from .weights import Reference
 
 
 class Findings:
-    """The tested losses. A batch may have several backward passes, as in a GAN, and ``turn`` numbers them.
+    """The tested losses. A batch may have several backward passes, as in a GAN, and ``ordinal`` numbers them.
 
     Attributes:
         obstacle: why slices would change a loss; empty if nothing was found.
@@ -31,7 +31,7 @@ class Findings:
         self.new_data: set[object] | None = None
 
     @property
-    def has_several_turns(self) -> bool:
+    def has_several_passes(self) -> bool:
         return len(self._losses) > 1
 
     @property
@@ -43,13 +43,13 @@ class Findings:
         """Whether the script uses a number that only a slice can show to be a constant, or its ``len()``."""
         return bool(self.divisors) or any(view.length == view.rows for view in self._views)
 
-    def add(self, loss: Tensor, turn: int, samples: int) -> Reference | None:
+    def add(self, loss: Tensor, ordinal: int, samples: int) -> Reference | None:
         """Test a loss that a trace has marked. Return its reference, if it has a new formula.
 
         Raises:
             ObstacleError: slices would change it.
         """
-        found = self.match(loss, turn)
+        found = self.match(loss, ordinal)
         try:
             formula = find_formula(loss)
         except ObstacleError as error:
@@ -58,8 +58,8 @@ class Findings:
             return None
         terms = read_terms(loss, formula) or []
         reductions = [term for term in terms if not term.is_penalty]
-        known = self._losses.setdefault(turn, {})
-        is_unlabeled = not reductions and turn == 0  # The script may have drawn its batch before the trace began.
+        known = self._losses.setdefault(ordinal, {})
+        is_unlabeled = not reductions and ordinal == 0  # The script may have drawn its batch before the trace began.
         if is_unlabeled or (found is not None and sum(not term.is_penalty for term in found[1]) >= len(reductions)):
             return None
         self.has_samples |= bool(reductions)
@@ -86,13 +86,13 @@ class Findings:
             if (shape, length, length) in self._views and (shape, length / rows) not in multiples:
                 raise ObstacleError("it reshapes its batch by a hard-coded batch size")
 
-    def match(self, loss: Tensor, turn: int) -> tuple[Reference, list[Term]] | None:
+    def match(self, loss: Tensor, ordinal: int) -> tuple[Reference, list[Term]] | None:
         """Return the terms of a loss with their reference, if its formula was tested."""
-        for formula, reference in reversed(self._losses.get(turn, {}).items()):
+        for formula, reference in reversed(self._losses.get(ordinal, {}).items()):
             if (terms := read_terms(loss, formula)) is not None:
                 return reference, terms
         return None
 
-    def match_compiled(self, loss: Tensor, turn: int) -> list[Reference]:
+    def match_compiled(self, loss: Tensor, ordinal: int) -> list[Reference]:
         """Return the tested losses that this one may be, if ``torch.compile`` hides its formula."""
-        return list(self._losses.get(turn, {}).values()) if is_compiled(loss) else []
+        return list(self._losses.get(ordinal, {}).values()) if is_compiled(loss) else []

@@ -26,7 +26,7 @@ class Weighing:
         self._controller = controller
         self._slices = slices
         self.say_once = cache(say)
-        self._count_of_sample: dict[int, float] = {}  # By turn.
+        self._count_of_sample: dict[int, float] = {}  # By ordinal.
         self._has_accumulated = False
         self._draws_ahead = False
 
@@ -35,17 +35,17 @@ class Weighing:
         if (is_in_background or self._draws_ahead) and self._controller.all_reduce.is_needed:
             self.doubt("the loop draws its batches ahead, and one was too small for all machines")
 
-    def weigh(self, findings: Findings, loss: Tensor, turn: int, batch: Batch, hooks: ExitStack) -> str | None:
+    def weigh(self, findings: Findings, loss: Tensor, ordinal: int, batch: Batch, hooks: ExitStack) -> str | None:
         """Prepare a backward pass. Return why its weight is not exact, if so; None if its formula is new."""
         can_count = self._can_count(findings)
         self._controller.work.note_factors(())
-        if (found := findings.match(loss, turn)) is None:
-            self._count(self._estimate(turn, batch) if can_count else None, batch)
-            doubt = _judge_hidden(findings, loss, turn, batch)
+        if (found := findings.match(loss, ordinal)) is None:
+            self._count(self._estimate(ordinal, batch) if can_count else None, batch)
+            doubt = _judge_hidden(findings, loss, ordinal, batch)
         else:
             reference, terms = found
             weights = reference.compare(terms, batch.samples, is_padded=batch.is_padded)
-            doubt = self._use_count(weights, loss, turn, batch) if can_count else self._use_indices(weights, batch)
+            doubt = self._use_count(weights, loss, ordinal, batch) if can_count else self._use_indices(weights, batch)
             self._controller.work.note_factors(weights.factors)
             self._draws_ahead |= weights.has_other_size
             _scale_sums(terms, weights, batch, hooks)
@@ -59,20 +59,20 @@ class Weighing:
         if controller.training.recipe.micro_batches > 1 or count_ranks() > 1:
             return False
         if controller.work.plan is not None:
-            return not findings.has_several_turns
+            return not findings.has_several_passes
         if not controller.training.runs_whole_loop:  # (there, every all-reduce is postponed)
             self._has_accumulated |= controller.all_reduce.is_accumulating
         return not self._has_accumulated
 
-    def _use_count(self, weights: Weights, loss: Tensor, turn: int, batch: Batch) -> str:
+    def _use_count(self, weights: Weights, loss: Tensor, ordinal: int, batch: Batch) -> str:
         if weights.count is None and weights.doubt:
-            self._count(self._estimate(turn, batch), batch)  # (the other machines may have counts)
+            self._count(self._estimate(ordinal, batch), batch)  # (the other machines may have counts)
         elif weights.count is None:
-            self._count_of_sample.pop(turn, None)
+            self._count_of_sample.pop(ordinal, None)
             return self._use_indices(weights, batch)
         else:
             is_clamped = weights.count == 1 and not weights.follows_samples and not loss.detach().any()
-            self._count_of_sample[turn] = weights.count / max(1, batch.samples)
+            self._count_of_sample[ordinal] = weights.count / max(1, batch.samples)
             self._count(0.0 if is_clamped else weights.count, batch)
         return weights.doubt
 
@@ -85,8 +85,8 @@ class Weighing:
             return weights.doubt or "its loss is a mean over a varying number of items, which this loop cannot add up"
         return weights.doubt
 
-    def _estimate(self, turn: int, batch: Batch) -> float | None:
-        return self._count_of_sample[turn] * batch.samples if turn in self._count_of_sample else None
+    def _estimate(self, ordinal: int, batch: Batch) -> float | None:
+        return self._count_of_sample[ordinal] * batch.samples if ordinal in self._count_of_sample else None
 
     def _count(self, count: float | None, batch: Batch) -> None:
         work = self._controller.work
@@ -116,8 +116,8 @@ class Weighing:
             self.say_once(f"Slices may change this training, because {clause}.")
 
 
-def _judge_hidden(findings: Findings, loss: Tensor, turn: int, batch: Batch) -> str | None:
-    if not (references := findings.match_compiled(loss, turn)):
+def _judge_hidden(findings: Findings, loss: Tensor, ordinal: int, batch: Batch) -> str | None:
+    if not (references := findings.match_compiled(loss, ordinal)):
         return None
     if any(one.has_sums for one in references):
         raise ObstacleError("its loss has a sum whose factors torch.compile hides")

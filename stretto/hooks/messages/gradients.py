@@ -34,7 +34,7 @@ class Grant(Message):
     """The permission to write the next gradients unasked (``script/link/grants.py``). It names the last sum."""
 
     global_step: int
-    turn: int
+    ordinal: int
     machines: frozenset[int]
 
 
@@ -43,8 +43,8 @@ class Gradients(Message):
     """A rank has computed its machine's part of a step.
 
     Attributes:
-        global_step, turn: the number of the step, and of the all-reduce within that step.
-        turns: how many all-reduces its latest steps usually had.
+        global_step, ordinal: the number of the step, and of the all-reduce within that step.
+        all_reduces: how many all-reduces its latest steps usually had.
         tiles, is_double: what the rank would write. A machine has tiles for each of its ranks, unless they are equal.
         orthogonalizes: whether one of its optimizers does that to the gradients, as Muon does.
         positions: a checksum of which of the optimizers' parameters these are. Layers of one shape have equal tiles.
@@ -72,8 +72,8 @@ class Gradients(Message):
     rank: int = 0
     ranks: int = 1
     global_step: int
-    turn: int = 0
-    turns: int = 1
+    ordinal: int = 0
+    all_reduces: int = 1
     tiles: tuple[TileLayout, ...]
     is_double: bool = False
     orthogonalizes: bool = False

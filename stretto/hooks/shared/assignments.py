@@ -66,9 +66,9 @@ class StepAssignment:
         """The fraction that this machine has of each of its micro-batches, on average."""
         return self.group[self.place] / sum(self.group)
 
-    def slice(self, samples: int, batch_size: int, turn: int) -> range:
+    def slice(self, samples: int, batch_size: int, number: int) -> range:
         """Return this machine's samples of a batch, which may be shorter than ``batch_size``."""
-        return _cut(samples, self.group, self.place, turn, least_slice(batch_size, len(self.group)))
+        return _cut(samples, self.group, self.place, number, least_slice(batch_size, len(self.group)))
 
 
 def least_slice(batch_size: int, machines: int) -> int:
@@ -118,12 +118,12 @@ def _form_groups(fractions: Sequence[float], micro_batches: int) -> list[list[in
     return [machines[first : first + size] for first in range(0, len(machines), size)]
 
 
-def _cut(count: int, sizes: tuple[float, ...], place: int, turn: int, least: int = 1) -> range:
+def _cut(count: int, sizes: tuple[float, ...], place: int, number: int, least: int = 1) -> range:
     takers = min(len(sizes), max(1, count // least))
     if place >= takers:
         return range(0)
     edges = _find_edges(count, sizes[:takers], min(least, count))
-    shift = (turn * _GOLDEN + Fraction(1, 2)) % 1
+    shift = (number * _GOLDEN + Fraction(1, 2)) % 1
     return range(int(edges[place] + shift), int(edges[place + 1] + shift))
 
 

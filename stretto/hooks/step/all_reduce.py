@@ -49,9 +49,9 @@ class AllReduceSchedule:
         """Whether the step has gradients, or a plan, that no all-reduce has followed."""
         return self.is_needed and self._phases.current is Phase.COMPUTING
 
-    def count_turns(self, step: int) -> int:
+    def count_answered(self, step: int) -> int:
         """Return how many contributions to this step the run has answered."""
-        return self._last.turn + 1 if self._last is not None and self._last.global_step == step else 0
+        return self._last.ordinal + 1 if self._last is not None and self._last.global_step == step else 0
 
     def set_accumulating(self, is_accumulating: bool) -> None:
         self.is_accumulating = is_accumulating

@@ -40,7 +40,7 @@ class Contribution:
     """What a rank offers to an all-reduce.
 
     Attributes:
-        global_step, turn: the number of the step, and of the all-reduce within that step.
+        global_step, ordinal: the number of the step, and of the all-reduce within that step.
         weight: the factor on its gradients. The sum of all machines is divided by the sum of their denominators.
         fraction: how much of the step's samples it covers.
         tokens: how many it covers, if the loss is a mean over tokens of which the rank knows only its own.
@@ -50,7 +50,7 @@ class Contribution:
     """
 
     global_step: int
-    turn: int
+    ordinal: int
     weight: float
     fraction: float
     tokens: float | None = None
@@ -69,7 +69,7 @@ class Contribution:
         """Return the offer. ``norm`` is that of the unscaled gradients as the rank holds them."""
         return Gradients(
             global_step=self.global_step,
-            turn=self.turn,
+            ordinal=self.ordinal,
             fraction=self.fraction,
             tokens=self.tokens,
             micro_batches=self.micro_batches,

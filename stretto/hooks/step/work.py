@@ -70,7 +70,7 @@ class StepWork:
     def weigh_by_count(self, count: float | None) -> None:
         """Let the next backward pass count by what its loss is a mean over; with None, by its part of the batch."""
         self.tokens = None if count is None else TokenCount(count, count)
-        if self.plan is not None and not self._all_reduce.count_turns(self._counter.current_step):
+        if self.plan is not None and not self._all_reduce.count_answered(self._counter.current_step):
             self.begin_micro_batch(self.sliced)
 
     def take_whole_batch(self) -> None:
@@ -150,7 +150,7 @@ class StepWork:
     @property
     def local_factor(self) -> float:
         """The factor that gives gradients without an all-reduce the size that they have alone."""
-        was_declined = self._all_reduce.count_turns(self._counter.current_step) > 0  # Then the loss scale has it.
+        was_declined = self._all_reduce.count_answered(self._counter.current_step) > 0  # Then the loss scale has it.
         if self.plan is None or self.plan.scales_loss or self._all_reduce.is_enabled or was_declined:
             return 1.0
         return self.plan.local_factor
@@ -158,11 +158,11 @@ class StepWork:
     def describe(self, *, can_recompute: bool) -> Contribution:
         step = self._counter.current_step
         weighting = self._training.division.weigh(self._own_part)
-        contribution = Contribution(step, self._all_reduce.count_turns(step), *weighting)
+        contribution = Contribution(step, self._all_reduce.count_answered(step), *weighting)
         if self.has_whole_batch:
             return replace(contribution, weight=1.0, fraction=1.0, tokens=None)
         if self.plan is None:
-            return replace(contribution, can_recompute=can_recompute and not (self._recomputed or contribution.turn))
+            return replace(contribution, can_recompute=can_recompute and not (self._recomputed or contribution.ordinal))
         return replace(
             contribution,
             weight=contribution.weight * (self._weight if self.tokens is None else 1.0) if self._covered else 0.0,

@@ -250,7 +250,7 @@ class _AssumedRun:
             alone=profile.step_seconds + self._spared_per_step,
             computing=self._compute_step(is_synchronous=True),
             all_reduce={bits: self._time_all_reduce(gradients, bits) for bits in gradients.sizes},
-            turns=gradients.turns,
+            all_reduces=gradients.all_reduces,
             weights=count_weights(profile.slots),
             delay=self._delay,
             steps_made=(profile.steps_left or _USUAL_LENGTH) // 2,
@@ -263,18 +263,18 @@ class _AssumedRun:
         gradients = self._profile.gradients
         if not self.division.allows_all_reduce or gradients is None or self._profile.last.hides_gradients:
             return None
-        return dataclasses.replace(gradients, turns=self._count_turns(gradients))
+        return dataclasses.replace(gradients, all_reduces=self._count_all_reduces(gradients))
 
-    def _count_turns(self, gradients: GradientProfile) -> int:
+    def _count_all_reduces(self, gradients: GradientProfile) -> int:
         """A plain loop with too few micro-batches for these machines all-reduces the slices of each."""
         recipe = self._profile.last.data.recipe
         is_sliced_loop = self.division.shrinks_batches and not recipe.framework
-        return gradients.turns * (recipe.micro_batches if is_sliced_loop else 1)
+        return gradients.all_reduces * (recipe.micro_batches if is_sliced_loop else 1)
 
     def _share_steps(self, gradients: GradientProfile) -> _Outcome:
         # A run times some all-reduces before it changes to local steps. They slow a short training noticeably.
         profile = self._profile
-        computing = self._compute_step(is_synchronous=True) / gradients.turns
+        computing = self._compute_step(is_synchronous=True) / gradients.all_reduces
         bits = profile.options.gradient_bits
         trials: list[int] = []
         if bits is None:
@@ -283,7 +283,7 @@ class _AssumedRun:
             gradients = dataclasses.replace(gradients, orthogonalizes=False)
         if bits != LOCAL_STEPS:
             return self._all_reduce(gradients, computing, [bits], profile.steps)
-        steps = min(profile.steps_left, len(trials) // gradients.turns)
+        steps = min(profile.steps_left, len(trials) // gradients.all_reduces)
         if not steps:
             return self._make_local_steps(profile.steps)
         tried = self._all_reduce(gradients, computing, trials, steps)
@@ -295,9 +295,9 @@ class _AssumedRun:
     def _all_reduce(self, gradients: GradientProfile, computing: float, chosen: Sequence[int], steps: int) -> _Outcome:
         """Return the outcome of steps that use the ``chosen`` bits in equal parts."""
         used = [max(bits, gradients.least_bits) for bits in chosen]
-        step = gradients.turns * (computing + fmean(self._time_all_reduce(gradients, bits) for bits in used))
+        step = gradients.all_reduces * (computing + fmean(self._time_all_reduce(gradients, bits) for bits in used))
         step += self._round_delays / MIN_INTERVAL
-        nbytes = gradients.turns * fmean(gradients.allowed_sizes[bits] for bits in used)
+        nbytes = gradients.all_reduces * fmean(gradients.allowed_sizes[bits] for bits in used)
         return _Outcome(used[-1], 1, step, steps * step, steps * nbytes)
 
     def _choose_bits(self, gradients: GradientProfile, computing: float) -> list[int]:
@@ -305,7 +305,7 @@ class _AssumedRun:
         sizes = gradients.allowed_sizes
         costs = AllReduceCosts.on_link(sizes, self._rate, self._delay)
         step = self._find_costs(gradients)
-        left = step.turns * step.steps_left
+        left = step.all_reduces * step.steps_left
         least = LOCAL_STEPS if step.allows_local_steps or not self._profile.is_default else LEAST_BITS
         if least == LOCAL_STEPS and self._skips_all_reduce(step, costs):
             return [LOCAL_STEPS]
@@ -331,8 +331,8 @@ class _AssumedRun:
         begins_apart = self._profile.is_default and choosing.prefers_apart(step.all_reduce, step.alone)
         if begins_apart and step.needs_local_steps:
             return True
-        is_worth_it = trade_offs.is_worth_another_model(link.seconds(LEAST_BITS), step.turns * step.steps_left)
-        return is_worth_it and choosing.is_hopeless(link, step.computing / step.turns)
+        is_worth_it = trade_offs.is_worth_another_model(link.seconds(LEAST_BITS), step.all_reduces * step.steps_left)
+        return is_worth_it and choosing.is_hopeless(link, step.computing / step.all_reduces)
 
     def _hide(self, gradients: GradientProfile) -> float:
         # The backward pass of a slice is shorter.

@@ -22,7 +22,7 @@ class GradientTimer:
         self._memory = memory
         self._offsets: dict[object, list[int]] = {}
         self._latest: Gradients | None = None
-        self._turns: dict[int, int] = {}
+        self._all_reduces: dict[int, int] = {}
         self._encoding: list[float] = []
         self._decoding: list[float] = []
         self._hidden = 0.0
@@ -34,7 +34,7 @@ class GradientTimer:
             self._script.proceed(Proceed(is_reduced=False))
             return
         self._latest = offer
-        self._turns[offer.global_step] = offer.turn + 1
+        self._all_reduces[offer.global_step] = offer.ordinal + 1
         self._hidden = offer.overlap.hidden if offer.overlap else self._hidden
         self._script.proceed(Proceed(loss=offer.loss / contributions.find_denominator({0: offer})))
 
@@ -65,7 +65,7 @@ class GradientTimer:
             return None
         return GradientProfile(
             sizes=choosing.count_bytes(self._latest),
-            turns=median_low(self._turns.values()),
+            all_reduces=median_low(self._all_reduces.values()),
             encoding=min(self._encoding),
             decoding=min(self._decoding),
             hidden=self._hidden,

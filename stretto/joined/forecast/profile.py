@@ -23,7 +23,7 @@ _UNKNOWN_LENGTH: Final = 1000
 
 @dataclass(frozen=True, kw_only=True)
 class GradientProfile:
-    """One all-reduce, of which a step has ``turns``.
+    """One all-reduce, of which a step has ``all_reduces``.
 
     Attributes:
         sizes: its bytes, by bits.
@@ -33,7 +33,7 @@ class GradientProfile:
     """
 
     sizes: dict[int, int]
-    turns: int
+    all_reduces: int
     encoding: float
     decoding: float
     hidden: float
@@ -41,7 +41,7 @@ class GradientProfile:
 
     @property
     def least_bits(self) -> int:
-        return choosing.least_bits(self.turns, orthogonalizes=self.orthogonalizes)
+        return choosing.least_bits(self.all_reduces, orthogonalizes=self.orthogonalizes)
 
     @property
     def allowed_sizes(self) -> dict[int, int]:

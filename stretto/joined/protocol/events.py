@@ -163,10 +163,10 @@ class CountRestarted(NamedTuple):
 
 
 class StepReduced(NamedTuple):
-    """An all-reduce has had this ``fraction`` of the samples of its step. Recent steps had ``turns`` of them."""
+    """An all-reduce has had this ``fraction`` of the samples of its step. Recent steps had ``all_reduces`` of them."""
 
     step: int
-    turns: int
+    all_reduces: int
     fraction: float
 
 
@@ -466,7 +466,7 @@ def _count_all_reduce(state: RunState, event: StepReduced) -> RunState:
     own = state.all_reduce
     if event.step != own.step and own.rounds:
         own = replace(own, rounded_steps=own.rounded_steps | {own.bits: own.rounded_steps.get(own.bits, 0) + 1})
-    own = replace(own, step=event.step, turns=event.turns)
+    own = replace(own, step=event.step, all_reduces=event.all_reduces)
     # A step with several backward passes has several all-reduces, but lacks its samples only once.
     if event.fraction == 1 or event.step == own.short_step:
         return replace(state, all_reduce=own)

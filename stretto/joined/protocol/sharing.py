@@ -106,7 +106,7 @@ class AllReduceState(Struct, frozen=True, kw_only=True):
         deviation: the first reason why the model is not the one that the script trains alone.
         optimizers_differ: whether the replicas may have different optimizer states.
         step: the latest step with an all-reduce.
-        turns: the usual all-reduces of a recent step. A plain loop has one for each backward pass.
+        all_reduces: the usual all-reduces of a recent step. A plain loop has one for each backward pass.
         short_step: the latest step that lacked some of its samples.
         usual_norm: the largest norm of a trusted contribution lately.
         suspects: by machine.
@@ -128,7 +128,7 @@ class AllReduceState(Struct, frozen=True, kw_only=True):
     deviation: Reason | None = None
     optimizers_differ: bool = False
     step: int = 0
-    turns: int = 1
+    all_reduces: int = 1
     short_step: int = 0
     usual_norm: float = 0.0
     suspects: dict[int, Suspicion] = {}

@@ -143,7 +143,7 @@ class SavedAllReduce(Struct, frozen=True):
     probe_step: int | None = None
     local_steps: int = 0
     returns: int = 0
-    turns: int = 1
+    all_reduces: int = field(default=1, name="turns")
 
 
 # The whole run

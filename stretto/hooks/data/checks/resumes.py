@@ -29,7 +29,7 @@ class ResumeChecks:
         if current := self._resumed_by_sampler():
             self._say(
                 f"The script resumes with the batch sampler {current.unknown_sampler}. If that skips the batches that "
-                f"were trained, multiply their number by {1 / self._seat.turns.part}, because it yields the batches of "
+                f"were trained, multiply their number by {1 / self._seat.interleaving.part}, because it yields the batches of "
                 "all machines. Otherwise this epoch repeats samples."
             )
 
@@ -46,7 +46,7 @@ class ResumeChecks:
         """Name a batch sampler that lacks exactly the batches that this machine has trained in the epoch."""
         current = self._progress.leading
         whole = self._batches_before_skipping()
-        count = self._seat.turns.count
+        count = self._seat.interleaving.count
         if current is None or not whole:
             return ""
         trained = (self._bookmark.loaded_steps or 0) * self._progress.batches_per_step % count(whole)
@@ -64,4 +64,4 @@ class ResumeChecks:
         if current is None or self._is_trusted or not (current.source.size and current.order.batch_size):
             return 0
         whole = -(-current.source.size // (current.order.batch_size * int(os.environ.get("WORLD_SIZE", "1"))))
-        return whole if current.length and current.length < self._seat.turns.count(whole) - 1 else 0
+        return whole if current.length and current.length < self._seat.interleaving.count(whole) - 1 else 0

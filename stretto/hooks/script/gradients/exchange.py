@@ -72,7 +72,7 @@ class GradientExchange:
         self.is_sending = False
         self._seed: int | None = None
         self._pause = self._pause_left = _FIRST_PAUSE
-        self._turns: dict[int, int] = {}
+        self._all_reduces: dict[int, int] = {}
         """The all-reduces of each recent step."""
         self._lap_seconds = 0.0
         self._read_seconds = 0.0
@@ -221,7 +221,7 @@ class GradientExchange:
             offer = contribution.to_message(
                 rank=connection.rank,
                 ranks=connection.ranks,
-                turns=self._count_turns(contribution),
+                all_reduces=self._count_all_reduces(contribution),
                 tiles=(tiled.tiles,),
                 is_double=tiled.is_double,
                 orthogonalizes=any(map(orthogonalizes, self._optimizers)),
@@ -262,12 +262,12 @@ class GradientExchange:
             "factors": work.factors,
         }
 
-    def _count_turns(self, contribution: Contribution) -> int:
+    def _count_all_reduces(self, contribution: Contribution) -> int:
         """Return the usual number. A single step may have many backward passes, as for a Fisher matrix."""
-        self._turns[contribution.global_step] = contribution.turn + 1
-        if len(self._turns) > _RECENT_STEPS:
-            del self._turns[next(iter(self._turns))]
-        return median_high(self._turns.values())
+        self._all_reduces[contribution.global_step] = contribution.ordinal + 1
+        if len(self._all_reduces) > _RECENT_STEPS:
+            del self._all_reduces[next(iter(self._all_reduces))]
+        return median_high(self._all_reduces.values())
 
     def _end_lap(self) -> float:
         self._lap_seconds = self._clock.lap()

@@ -26,7 +26,7 @@ from torch import Tensor
 from ...messages.gradients import Gradients, Grant
 from ...messages.rounds import AWAITED_SUM, HEADER_BYTES
 
-_TURN_BITS: Final = 24
+_ORDINAL_BITS: Final = 24
 
 
 class _Memory(NamedTuple):
@@ -97,7 +97,7 @@ class Grants:
 
 
 def _number(all_reduce: Gradients | Grant) -> int:
-    return (all_reduce.global_step << _TURN_BITS) + all_reduce.turn
+    return (all_reduce.global_step << _ORDINAL_BITS) + all_reduce.ordinal
 
 
 def _map(file: int, nbytes: int) -> _Memory:

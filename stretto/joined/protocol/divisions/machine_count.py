@@ -115,7 +115,7 @@ class MachineCount:
             alone=alone,
             computing=alone * max(fraction, times.computing if machines <= times.workers else 0.0),
             all_reduce=seconds,
-            turns=own.turns,
+            all_reduces=own.all_reduces,
             weights=count_weights(slot for stage in self._config.stages for slot in stage),
             delay=state.delay,
             steps_made=self._step,
@@ -211,7 +211,7 @@ class MachineCount:
             has_newcomer = any(one.machine not in times.whole for one in self._active)
             return self._step - times.timed_at > FRESH_STEPS and (is_slower or is_rare or has_newcomer)
         steps_left = self._count_steps_left(state)
-        exchange = costs.turns * costs.all_reduce[EXACT]
+        exchange = costs.all_reduces * costs.all_reduce[EXACT]
         if steps_left < _LEAST_STEPS_FOR_TIMING:
             return trade_offs.is_worth_timing(exchange, steps_left) and exchange > self._active[0].report.step_seconds
         shared = min(times.shared, default=self._active[0].report.step_seconds + exchange)

@@ -118,7 +118,7 @@ def _name_option(bits: int) -> str:
 
 
 def _describe_seconds(seconds: float, own: AllReduceState) -> str:
-    return f"about {float(f'{seconds * own.turns:.2g}'):g} s in each step"
+    return f"about {float(f'{seconds * own.all_reduces:.2g}'):g} s in each step"
 
 
 def _offer_all_reduce(own: AllReduceState) -> str:

@@ -83,9 +83,9 @@ def count_bytes(offer: Gradients) -> dict[int, int]:
     return {bits: Precision(bits, offer.is_double).count_bytes(*all_tiles) for bits in _TOLERATED}
 
 
-def least_bits(turns: int, *, orthogonalizes: bool) -> int:
-    """``turns``: the all-reduces of a step. With Muon, 4 bits raised the loss of a regression by 30% or more."""
-    return 8 if turns > _MAX_ROUNDINGS or orthogonalizes else LEAST_BITS
+def least_bits(all_reduces: int, *, orthogonalizes: bool) -> int:
+    """``all_reduces``: those of a step. With Muon, 4 bits raised the loss of a regression by 30% or more."""
+    return 8 if all_reduces > _MAX_ROUNDINGS or orthogonalizes else LEAST_BITS
 
 
 def limit_rounding(sizes: Mapping[int, int], least: int) -> dict[int, int]:

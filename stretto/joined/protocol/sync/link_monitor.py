@@ -1,4 +1,4 @@
-"""Measures the link, and turns that into the default's changes of rounding and of mode. All machines do so together."""
+"""Measures the link, and all_reduces that into the default's changes of rounding and of mode. All machines do so together."""
 
 from __future__ import annotations
 
@@ -85,19 +85,19 @@ class LinkMonitor:
         timing = Timing(last.waited + state.delay, {machine: x.seconds for machine, x in offers.items()}, last.hidden)
         state = apply(state, events.AllReduceTimed(timing))
         own = state.all_reduce
-        sizes = choosing.limit_rounding(own.sizes, self._find_least_bits(offers, own.turns))
+        sizes = choosing.limit_rounding(own.sizes, self._find_least_bits(offers, own.all_reduces))
         costs, computing = choosing.estimate(own.timings[-choosing.FEW_TIMINGS :], own.bits, sizes, state.delay)
         bits = self._options().gradient_bits or _review_bits(state, sizes)
         if bits == LOCAL_STEPS:
             return apply(state, _choose(own.bits, costs), _blame_link(costs, computing))
-        turns = max(own.turns, *(offer.turn + 1 for offer in offers.values()))
-        return apply(state, _choose(max(bits, self._find_least_bits(offers, turns)), costs))
+        all_reduces = max(own.all_reduces, *(offer.ordinal + 1 for offer in offers.values()))
+        return apply(state, _choose(max(bits, self._find_least_bits(offers, all_reduces)), costs))
 
-    def _find_least_bits(self, offers: Offers, turns: int) -> int:
+    def _find_least_bits(self, offers: Offers, all_reduces: int) -> int:
         if self._gradients.is_in_memory and self._options().gradient_bits in (None, EXACT):
             return EXACT
         orthogonalizes = any(offer.orthogonalizes for offer in offers.values())
-        return choosing.least_bits(turns, orthogonalizes=orthogonalizes and self._options().gradient_bits is None)
+        return choosing.least_bits(all_reduces, orthogonalizes=orthogonalizes and self._options().gradient_bits is None)
 
     def look_for_recovery(self, state: RunState, participants: Sequence[Participant]) -> RunState:
         """Before a round of local steps, probe the link if that is due."""
@@ -109,10 +109,10 @@ class LinkMonitor:
         if step < own.probe_step or 0 <= (state.last_step or 0) - step < MIN_INTERVAL:
             return state
         costs, seconds = self._probe(own.sizes, state.delay)
-        computing = max(1e-6, *(one.report.step_seconds for one in active)) / own.turns
+        computing = max(1e-6, *(one.report.step_seconds for one in active)) / own.all_reduces
         if choosing.can_return(self._add_codec(costs), computing):
             return apply(state, events.LinkRecovered(), _choose(choosing.choose_first(costs), costs))
-        pause = min(64 * MIN_INTERVAL, max(MIN_INTERVAL, round(seconds / _PROBING / computing / own.turns)))
+        pause = min(64 * MIN_INTERVAL, max(MIN_INTERVAL, round(seconds / _PROBING / computing / own.all_reduces)))
         return apply(state, events.ProbePostponed(step + pause))
 
     def measure(self, state: RunState, weights: int) -> RunState:
@@ -168,7 +168,7 @@ def _count_all_reduces_left(state: RunState) -> int:
     own = state.all_reduce
     step = max(own.step, state.global_step)
     left = expect_steps_left(step, state.last_step, state.use.times.epoch_end)
-    return own.turns * (left if state.round else MIN_INTERVAL)
+    return own.all_reduces * (left if state.round else MIN_INTERVAL)
 
 
 def _count_bytes(offers: Offers) -> dict[int, int]:

@@ -123,14 +123,14 @@ class GradientReducer:
         after = _count(after, verdict)
         loss = sum(offer.loss for offer in counted.values()) / denominator
         needs_round = _needs_round(state, after, statuses) or _may_spoil_weights(counted)
-        seed = derive_seed(senior.seed, senior.global_step, senior.turn)
+        seed = derive_seed(senior.seed, senior.global_step, senior.ordinal)
         order = Proceed(
             loss=loss,
             scaler=scaler,
             seed=seed,
             needs_sync=needs_round,
             factor=factor if is_granted else None,
-            grant=Grant(senior.global_step, senior.turn, frozenset(offers)) if may_grant else None,
+            grant=Grant(senior.global_step, senior.ordinal, frozenset(offers)) if may_grant else None,
         )
         _answer(script, order)
         return after
@@ -211,7 +211,7 @@ class GradientReducer:
         """
         waiting = _find_offers(statuses)
         script = _if_among(script, [machine for machine, offer in waiting.items() if offer.is_early])
-        are_alike = len({(x.global_step, x.turn, x.is_early) for x in waiting.values()}) == 1
+        are_alike = len({(x.global_step, x.ordinal, x.is_early) for x in waiting.values()}) == 1
         is_whole = are_alike and _have_same_parameters(waiting) and contributions.add_fractions(waiting) == 1
         self._early = {}
         if not is_whole or self._link.must_begin(state, waiting, len(statuses)):
@@ -267,7 +267,7 @@ def _find_precision(state: RunState, offers: Offers) -> Precision:
 
 def _identify(state: RunState, offers: Offers) -> object:
     """A machine process that joins knows of no early sum, but it joins only in a round."""
-    summands = frozenset((machine, x.global_step, x.turn, x.micro_batches) for machine, x in offers.items())
+    summands = frozenset((machine, x.global_step, x.ordinal, x.micro_batches) for machine, x in offers.items())
     return state.round, _find_precision(state, offers), summands
 
 
@@ -282,7 +282,7 @@ def _count(state: RunState, verdict: contributions.Judgment) -> RunState:
     if not contributions.have_same_inputs(offers):
         reasons.append(because(Cause.UNEQUAL_INPUTS, step))
     reduced = events.StepReduced(
-        step, max(offer.turns for offer in offers.values()), contributions.find_coverage(offers)
+        step, max(offer.all_reduces for offer in offers.values()), contributions.find_coverage(offers)
     )
     return apply(state, *map(events.DeviationFound, reasons), *_compare_choices(state, step, offers), reduced)
 
@@ -327,8 +327,8 @@ def _answer(script: Script | None, order: Proceed) -> None:
 
 def _find_earliest(waiting: Offers) -> dict[int, Gradients]:
     """A script that has skipped a backward pass is further, and waits until the others get there."""
-    earliest = min((offer.global_step, offer.turn) for offer in waiting.values())
-    return {machine: offer for machine, offer in waiting.items() if (offer.global_step, offer.turn) == earliest}
+    earliest = min((offer.global_step, offer.ordinal) for offer in waiting.values())
+    return {machine: offer for machine, offer in waiting.items() if (offer.global_step, offer.ordinal) == earliest}
 
 
 def _find_senior(state: RunState, offers: Offers) -> int:

@@ -26,7 +26,7 @@ class StepCosts:
     Attributes:
         alone: all of it on the fastest machine.
         computing: the part of the busiest machine.
-        all_reduce: by bits, each of its ``turns`` all-reduces.
+        all_reduce: by bits, each of its ``all_reduces``.
         weights: how many are trained.
         delay: of a gather.
         steps_made, steps_left: of the training.
@@ -36,7 +36,7 @@ class StepCosts:
     alone: float
     computing: float
     all_reduce: Mapping[int, float]
-    turns: int
+    all_reduces: int
     weights: int
     delay: float
     steps_made: int
@@ -46,7 +46,7 @@ class StepCosts:
     @property
     def with_all_reduce(self) -> float:
         """The gradients are rounded if that is worth it."""
-        exact, rounded = (self.turns * self.all_reduce[bits] for bits in (EXACT, LEAST_BITS))
+        exact, rounded = (self.all_reduces * self.all_reduce[bits] for bits in (EXACT, LEAST_BITS))
         is_rounded = trade_offs.is_worth_another_model(exact - rounded, self.steps_left)
         return self.computing + (rounded if is_rounded else exact)
 
@@ -68,7 +68,7 @@ class StepCosts:
     @property
     def shared(self) -> float:
         """The least that the default could make of shared steps."""
-        saved = self.turns * self.all_reduce[LEAST_BITS]
+        saved = self.all_reduces * self.all_reduce[LEAST_BITS]
         if self.allows_local_steps and trade_offs.is_worth_another_model(saved, self.steps_left):
             return min(self.with_all_reduce, self.with_local_steps)
         return self.with_all_reduce

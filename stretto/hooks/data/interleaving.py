@@ -12,10 +12,10 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-class Turns:
-    """The machines take turns in a cycle. The turns of each one are spread evenly over it.
+class Interleaving:
+    """A cycle in which the machines alternate. The places of each one are spread evenly over it.
 
-    >>> [list(Turns(machine, (3, 1)).select(range(8))) for machine in (0, 1)]
+    >>> [list(Interleaving(machine, (3, 1)).select(range(8))) for machine in (0, 1)]
     [[0, 1, 3, 4, 5, 7], [2, 6]]
 
     Attributes:
@@ -26,7 +26,7 @@ class Turns:
 
     def __init__(self, machine: int, shares: Sequence[int]) -> None:
         counts = [shard // math.gcd(*shares) for shard in shares]
-        due = sorted(((2 * turn + 1) / count, owner) for owner, count in enumerate(counts) for turn in range(count))
+        due = sorted(((2 * place + 1) / count, owner) for owner, count in enumerate(counts) for place in range(count))
         self.owners = [owner for _, owner in due]
         self._is_own = [owner == machine for owner in self.owners]
         self._own = list(compress(range(len(due)), self._is_own))
@@ -45,11 +45,11 @@ class Turns:
         """Return how many of the first ``length`` positions are this machine's."""
         return length // self.period * len(self._own) + bisect_left(self._own, length % self.period)
 
-    def position(self, turn: int) -> int:
-        """Return the position of this machine's turn with this number."""
-        return turn // len(self._own) * self.period + self._own[turn % len(self._own)]
+    def position(self, place: int) -> int:
+        """Return the position of this machine's place with this number."""
+        return place // len(self._own) * self.period + self._own[place % len(self._own)]
 
-    def end(self, turn: int) -> int:
-        """Return the position after a turn. A machine's last turn in a cycle extends to the end of that cycle."""
-        cycles, rest = divmod(turn + 1, len(self._own))
-        return self.position(turn) + 1 if rest else cycles * self.period
+    def end(self, place: int) -> int:
+        """Return the position after a place. A machine's last place in a cycle extends to the end of that cycle."""
+        cycles, rest = divmod(place + 1, len(self._own))
+        return self.position(place) + 1 if rest else cycles * self.period
