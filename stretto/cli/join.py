@@ -104,9 +104,10 @@ class _CommandAfterDashes(click.Command):
 )
 @click.option(
     "--divide",
-    type=click.Choice(["auto", "steps", "epochs"]),
-    help="steps: the machines share each step, so the script keeps its steps and its rates. epochs: each machine "
-    "trains a share of each epoch, in fewer steps. auto: steps, unless they cannot be shared or are far slower. "
+    type=click.Choice(["auto", "steps", "turns", "epochs"]),
+    help="steps: the machines share each step, so the script keeps its model. turns: each machine trains some of the "
+    "batches, and the loop keeps its count. epochs: each machine trains a share of each epoch, in fewer steps. auto: "
+    "steps or one machine, and later turns if those are far faster. "
     "[default: auto; epochs with --steps, --lr-factor, --divide-schedule, --data own or a strategy with local steps]",
 )
 @click.option(
@@ -358,6 +359,12 @@ def _make_launch(command: tuple[str, ...], given: dict[str, Any]) -> Launch:
 def _choose_divide(given: dict[str, Any], strategy: str | None) -> str:
     """A command that was written for divided epochs keeps them."""
     rival = "--data own" if given["data"] == "own" else "--divide-schedule" if given["divide_schedule"] else ""
+    if given["divide"] == "turns":
+        if rival:
+            raise UsageError(
+                f"with --divide turns, each script makes all steps, which {rival} rules out; leave one out"
+            )
+        return "turns"
     all_reduces = strategy in ALLREDUCE_BY_BITS.values()
     if all_reduces or given["divide"] == "steps":
         if rival or given["divide"] == "epochs":

@@ -38,6 +38,7 @@ from .shared.features import Feature
 from .shared.launcher_pipe import warn_for_all
 from .shared.torch_internals import has_process_group
 from .takeover.whole_batch import WholeBatch
+from .turns.loop import TurnLoop
 
 
 def install() -> None:
@@ -100,6 +101,7 @@ def _install_features(rank: Rank, data: RankData, modules: Modules, settings: Se
     accumulation = AccumulatingLoop(rank, data, settings, _say)
     accumulation.install()
     WholeBatch(rank, data, is_testing=lambda: check.is_watching, has_sums=lambda: check.has_sums).install()
+    TurnLoop(rank, data, _say, is_forced=settings.options.divide == "turns").install()
     if not settings.is_dry_run:
         LoopPast(rank, data, modules, check.paused, may_skip=lambda: not accumulation.advances_generator).install()
         LastCheckpoint(settings, data.controller).install()

@@ -71,6 +71,11 @@ class AccumulatingLoop:
         return self._controller.training.is_alone and self._controller.syncs.has_synced
 
     @property
+    def _dealt(self) -> int | None:
+        """The micro-batches that the machines deal out in this step; None if this one computes them all."""
+        return None if self._controller.orders.has_whole_steps else self._expected
+
+    @property
     def advances_generator(self) -> bool:
         """Whether even a deferred forward pass moves the generator with which the script draws its batches."""
         return self._state.draws.has_any
@@ -108,11 +113,11 @@ class AccumulatingLoop:
     # A micro-batch
 
     def _begin_micro_batch(self) -> MicroBatchPlace | None:
-        if self._expected is None or not self._is_in_charge or self._rank.is_in_optimizer:
+        if (dealt := self._dealt) is None or not self._is_in_charge or self._rank.is_in_optimizer:
             return None
         step = self._controller.counter.current_step
         if self._sum is None:
-            is_foreign = 0 not in self._controller.orders.assignment_for(step, self._expected).micro_batches
+            is_foreign = 0 not in self._controller.orders.assignment_for(step, dealt).micro_batches
         else:
             is_foreign = self._sum.skips_next
         if not is_foreign:
@@ -141,7 +146,7 @@ class AccumulatingLoop:
 
     def _share_pass(self, proceed: Function, loss: Tensor) -> None:
         self._reads.stop()
-        current = self._sum = self._sum or OpenSum(self._rank, self._controller, self._expected, proceed)
+        current = self._sum = self._sum or OpenSum(self._rank, self._controller, self._dealt, proceed)
         is_skipped = current.skips_next
         batch = None if current.plan is None else self._forwards.on_backward(loss, is_skipped=is_skipped)
         if is_skipped:

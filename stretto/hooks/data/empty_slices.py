@@ -10,8 +10,10 @@ from contextlib import suppress
 from copy import copy
 from typing import Any, NamedTuple
 
+from .lazy_batches import OwnIndices
 
-class SliceIndices(list[Any]):
+
+class SliceIndices(OwnIndices):
     """The indices of a slice, with those of its ``whole`` batch, and the ``key`` under which it was cut."""
 
     whole: list[Any]

@@ -26,6 +26,10 @@ def can_defer(loader: DataLoader[Any]) -> bool:
     return is_plain and (loader.num_workers < 2 or getattr(loader, "in_order", True))
 
 
+class OwnIndices(list[Any]):
+    """Indices that no other machine loads. A data worker that gets some draws its own random numbers from then on."""
+
+
 @dataclass
 class _Request:
     indices: Any
@@ -139,6 +143,20 @@ class LazyIterator:
         self._number += 1
         self._judged = max(0, self._judged - 1)
         return self._fetcher.receive(request) if is_wanted else LazyBatch(self._fetcher, request)
+
+    @property
+    def depth(self) -> int:
+        """How many batches the workers load ahead."""
+        return self._fetcher.depth
+
+    def take_unloaded(self) -> LazyBatch:
+        """Return the next batch, and leave it to the caller whether and when that is loaded."""
+        request = self._ahead.popleft() if self._ahead else _Request(next(self._fetcher.sampler))
+        if type(request.indices) is list:
+            request.indices = OwnIndices(request.indices)
+        self._number += 1
+        self._judged = max(0, self._judged - 1)
+        return LazyBatch(self._fetcher, request)
 
     def reconsider(self) -> None:
         """Other batches may be wanted now."""

@@ -71,6 +71,8 @@ class LazyLoading:
         self._collators_count: dict[Source, bool] = {}
         self._dependences: dict[Source, str] = {}
         self._reasons: set[str] = set()
+        self.wrap: Callable[[Pass, Any], Any] = lambda _, iterator: iterator
+        """Gets the iterator of each pass, and returns the one from which the script draws."""
 
     def prepare(
         self, loader: Any, choose: _Choose = lambda _: None, per_step: int = 0, *, evaluates: bool = False
@@ -97,7 +99,8 @@ class LazyLoading:
 
     @property
     def leaves_out_batches(self) -> bool:
-        return Feature.MICRO_BATCHES in self._controller.division.features
+        division = self._controller.orders.division
+        return Feature.MICRO_BATCHES in division.features and division.shares_steps
 
     def explain(self, reason: str) -> None:
         if reason not in self._reasons and self.leaves_out_batches:
@@ -134,6 +137,16 @@ class LazyLoading:
         iterator = _PassIterator(current, loader, make_iterator(), self._draw)
         current.order.cursor.is_held = False
         return iterator
+
+    def defer(self, current: Pass, loader: DataLoader[Any], iterator: Any, drawn: int) -> LazyIterator | None:
+        """Make a pass lazy without an adapter, after so many batches. Return None if all must be loaded."""
+        if isinstance(iterator, _PassIterator) and iterator.lazy is not None:
+            return iterator.lazy
+        source = current.source
+        if source.is_stream or not (can_defer(loader) and source.follows_indices):
+            return None
+        inner = iterator.inner if isinstance(iterator, _PassIterator) else iterator
+        return LazyIterator(inner, drawn, lambda _: True, 1, partial(_place, None))
 
     def _may_begin(self, current: Pass, loader: DataLoader[Any]) -> bool:
         deferral = self._deferral

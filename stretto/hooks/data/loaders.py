@@ -109,12 +109,12 @@ class Loaders:
             _refuse_unordered(loader, current.source)
             batches = StreamShard(make_iterator, self.seat, current.order)
             current.skipped += self.seat.interleaving.count(restored_batches(batches.inner))
-            return current, batches
+            return current, self.loading.wrap(current, batches)
         if current.divided and self.sources.choice == "auto" and not (current.source.is_named or current.restored):
             current.order.withheld = []
         iterator = self.loading.start(current, loader, make_iterator)
         current.skipped += restored_batches(iterator)
-        return current, iterator
+        return current, self.loading.wrap(current, iterator)
 
     def _begin(self, current: Pass, layers: list[Any]) -> None:
         self.on_start(current)

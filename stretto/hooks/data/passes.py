@@ -91,7 +91,7 @@ class DataProgress:
     """Owns the step counter, the epoch, and the passes that were used since the last step."""
 
     def __init__(self) -> None:
-        self.steps = self.batches = self._stepping_thread = 0
+        self.steps = self.batches = self.stepping_thread = 0
         self.epoch = -1
         self.leading: Pass | None = None
         """The training pass that counts the epochs."""
@@ -151,7 +151,7 @@ class DataProgress:
     def on_step(self) -> list[Pass]:
         """Return the passes that may have fed this step."""
         self.steps = self.steps + 1
-        self._stepping_thread = get_ident()
+        self.stepping_thread = get_ident()
         self.on_training()
         used = list(self._used)
         self._used = {}
@@ -207,7 +207,7 @@ class DataProgress:
 
     def has_ended(self, current: Pass) -> bool:
         """Whether this is the leading pass, and all ranks have just got all its batches in the thread that steps."""
-        is_stepping = get_ident() == self._stepping_thread
+        is_stepping = get_ident() == self.stepping_thread
         return is_stepping and current is self.leading and current.drew_last and _is_reliable(current)
 
     def may_end_training(self, current: Pass) -> bool:

@@ -18,9 +18,10 @@ from ..shared.import_watch import fall_back, when_imported
 from ..shared.seeds import derive_seed
 from ..shared.unrecorded import unrecorded
 from .digests import length_of
-from .empty_slices import SliceIndices, fetch
+from .empty_slices import fetch
 from .fastai import patch_fastai
 from .keras import patch_keras
+from .lazy_batches import OwnIndices
 from .loaders import Loaders
 from .passes import Pass
 from .random_streams import CommonState, separate_worker
@@ -72,7 +73,7 @@ class _Patches:
         points.FETCH.set(Feature.DATA, self._fetch)  # (also in data workers)
 
     def _fetch(self, proceed: Function, fetcher: Any, indices: Any) -> Any:
-        if isinstance(indices, SliceIndices) and get_worker_info() and fetcher not in self._separated_fetchers:
+        if isinstance(indices, OwnIndices) and get_worker_info() and fetcher not in self._separated_fetchers:
             self._separated_fetchers.add(fetcher)
             separate_worker(self._loaders.seat.machine)
         return fetch(proceed, fetcher, indices)

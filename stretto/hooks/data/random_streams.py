@@ -140,7 +140,9 @@ class RandomStreams:
     def keeps_all(self) -> bool:
         """Whether all generators stay the script's own, whoever draws from them."""
         training = self._training
-        return training is not None and (training.runs_whole_loop or (training.is_undivided and self.may_keep_orders))
+        if training is None or training.has_taken_turns:
+            return False
+        return training.runs_whole_loop or (training.is_undivided and self.may_keep_orders)
 
     @property
     def may_keep_orders(self) -> bool:

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader
 from ..intercept.patch import assigned
 from ..messages.data import DataOrder, DataState, Shortfall
 from ..settings import Settings
-from ..shared.recipes import Recipe
+from ..shared.recipes import NO_LOADER, Recipe
 from ..shared.seeds import derive_seed
 from ..shared.shortcut_use import Shortcuts
 from ..shared.torch_internals import count_ranks
@@ -63,6 +63,7 @@ class RankData:
         self.loading = LazyLoading(self.controller, self._sources, self._seat.streams, say)
         self.on_epoch_end: Callable[[], None] = lambda: None
         """Called on all ranks when the script asks the training pass for a batch after its last one."""
+        self.find_turn_obstacle: Callable[[], str] = lambda: NO_LOADER
         self._watch = Watch(self._seat, self._sources, self._progress)
         self.shuffle = ShuffleState(self._seat, self._progress, self._watch)
         say = DataWarnings(say).say_once
@@ -102,7 +103,7 @@ class RankData:
     def on_recipe(self, recipe: Recipe, loader: object = None) -> None:
         """Note what a framework is about to train, and on which loader."""
         self.controller.training.adopt_recipe(
-            recipe, has_told_length=self.has_divided_loader or self._progress.steps > 0
+            replace(recipe, ranks=count_ranks()), has_told_length=self.has_divided_loader or self._progress.steps > 0
         )
         self.name_training(loader)
 
@@ -160,7 +161,7 @@ class RankData:
 
     def before_sync(self) -> None:
         """Call it before :meth:`describe`. At the first sync point, the recipe is complete."""
-        self.controller.training.end_first_steps(self.recipe, has_told_length=self.has_divided_loader)
+        self.controller.training.end_first_steps(self._whole_recipe, has_told_length=self.has_divided_loader)
 
     def on_sync(self, order: DataOrder | None, shortfall: Shortfall | None = None) -> None:
         """Note that the machines have compared their data, and follow what the run says about this shard."""
@@ -197,7 +198,7 @@ class RankData:
             skipping_sampler=self._resumes.find_skipping_sampler(),
             reading=self._bookmark.reading,
             division=self.controller.division.name,
-            recipe=self.recipe,
+            recipe=self._whole_recipe,
             keeps_orders=self.keeps_orders,
             read_ahead=self.slices.read_ahead,
         )
@@ -209,6 +210,14 @@ class RankData:
         if (current := self._progress.leading or self._progress.latest) is None:
             return recipe
         return self.slices.complete(replace(recipe, batch_size=current.batch_size or recipe.batch_size), current.source)
+
+    @property
+    def _whole_recipe(self) -> Recipe:
+        return replace(self.recipe, turn_obstacle=self.find_turn_obstacle())
+
+    @property
+    def progress(self) -> DataProgress:
+        return self._progress
 
     @property
     def steps_per_epoch(self) -> int:

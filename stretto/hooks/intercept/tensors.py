@@ -36,6 +36,12 @@ def intercept_method(name: str, is_wanted: Callable[[Tensor], bool], replacement
     setattr(Tensor, name, Method())
 
 
+def peek_gradient(x: Tensor) -> Tensor | None:
+    """Return ``x.grad``, unnoticed by :class:`GradientReads`."""
+    gradient: Tensor | None = _GRADIENT.__get__(x)
+    return gradient
+
+
 class GradientReads:
     """A property that stands in front of ``Tensor.grad`` while it is watched.
 

@@ -84,6 +84,8 @@ class LossCheck:
         recipe = training.recipe
         if recipe.is_known or not recipe.can_slice or self._findings.obstacle or self._thread is None:
             return False
+        if self._controller.orders.has_whole_steps:
+            return False
         if self._controller.syncs.has_synced:
             return self._slices.are_cut and not training.is_alone
         return training.division.is_in_lockstep and self._may_get_slices
@@ -186,7 +188,8 @@ class LossCheck:
         if self._is_paused:
             return
         self._skips.on_step()
-        if self._controller.training.is_alone and self._controller.syncs.has_synced:
+        is_whole = self._controller.training.is_alone or self._controller.orders.has_whole_steps
+        if is_whole and self._controller.syncs.has_synced:
             self._steps_left = _STEPS  # The test is due when slices begin.
             if self._watcher.trace is not None:
                 self._drop_trace()

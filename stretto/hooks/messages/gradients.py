@@ -58,7 +58,8 @@ class Gradients(Message):
         deviation: why it does not train as it does alone.
         inputs: from a plain loop now and then, a number for each micro-batch, on which all machines must agree.
         seed: what the script has given to ``torch.manual_seed()``.
-        is_whole: with slices, whether its batch was not cut, as one that its loader has read ahead.
+        is_whole: with slices or turns, whether it has all samples, as of a batch that was read ahead uncut.
+        steps: how many the all-reduce stands for. With turns, those of a cycle.
         can_go_alone: whether it has computed all of its first step, with the script's own random numbers.
         rates, factors: with slices, its learning rates, and the factors in its loss that do not follow the size of
             the slice. None stands for one that does. The machines must agree on both.
@@ -94,6 +95,7 @@ class Gradients(Message):
     inputs: tuple[float, ...] = ()
     seed: int = 0
     is_whole: bool = False
+    steps: int = 1
     can_go_alone: bool = False
     rates: tuple[float, ...] = ()
     factors: tuple[float | None, ...] = ()

@@ -318,6 +318,7 @@ class Resume(Message):
         record: what the script is to read in the steps or epochs that it repeats.
         has_predecessor: whether another script was training when this one was admitted.
         is_alone, is_undivided: see :class:`~stretto.hooks.step.training.ScriptTraining`.
+        turns_since: the step in which the machines have first taken turns.
     """
 
     steps: int | None
@@ -339,6 +340,7 @@ class Resume(Message):
     averages_weights: bool = False
     is_alone: bool = False
     is_undivided: bool = False
+    turns_since: int | None = None
 
 
 @dataclass(frozen=True)

@@ -39,6 +39,7 @@ from .link.leader import Leader
 from .model.mirrors import keeping_mirrors
 from .model.modules import Modules
 from .model.rank_model import RankModel
+from .optimizers.larger_batches import warm_up
 from .optimizers.learning_rates import LearningRates
 from .optimizers.randomness import OptimizerRandomness
 from .optimizers.refusals import InnerOptimizers, UpdatesByHand
@@ -286,10 +287,22 @@ class Rank:
         self._model.tensors.before_step(name, optimizer.param_groups)
         self._inner_optimizers.check(parameters, has_new_tensors=len(self._model.tensors) > known)
         limits = self._schedules.find_limits(optimizer)
-        self._rates[name] = self._learning_rates.apply(optimizer, name, self._controller.orders.latest, limits)
-        if not self._controller.orders.may_update(parameters):
+        orders = self._controller.orders
+        self._rates[name] = self._learning_rates.apply(optimizer, name, orders.latest, limits, self._count_batches())
+        if self._controller.all_reduce.skips_update:
+            self.gradients.withhold(optimizer)
+            hide = partial(self.gradients.withhold_after, optimizer)
+            return (*args[:1], *map(hide, args[1:])), {key: hide(x) for key, x in kwargs.items()}
+        if not orders.may_update(parameters):
             self.gradients.withhold(optimizer)
         return self._randomness.before_step(optimizer, args, kwargs)
+
+    def _count_batches(self) -> float:
+        """Return for how many of the script's steps this update stands."""
+        orders = self._controller.orders
+        if orders.turn is None or not self._controller.all_reduce.is_needed:
+            return 1.0
+        return warm_up(orders.turn.length, self._controller.counter.current_step - (orders.latest.turns_since or 0))
 
     def _find_parameter_set(self, optimizer: Optimizer) -> ParameterSet:
         number = self._optimizers[optimizer]
@@ -398,7 +411,10 @@ class Rank:
         """Tell all that count or time the steps that one has ended."""
         if self._controller.division.is_in_lockstep:
             work = self._controller.work
-            self.clock.end_step(work.workload, is_whole=work.is_whole and self._controller.syncs.has_synced)
+            if self._controller.orders.find_turns(self._controller.counter.current_step) is not None:
+                self.clock.end_turn(is_idle=work.is_idle)
+            else:
+                self.clock.end_step(work.workload, is_whole=work.is_whole and self._controller.syncs.has_synced)
             self.micro_batches.end_step(work.workload)
         points.STEP_END.fire()
         self.backward.count_step()

@@ -13,6 +13,7 @@ from ..messages.rounds import StepParts, Work
 
 _STEPS: Final = 16
 _LEAST_STEPS: Final = 8
+_COUNTED_TURNS: Final = 256
 _OUTLIERS: Final = 3
 """The slowest steps may include an evaluation, a checkpoint or a compilation."""
 # Whole steps are timed after so many, or after fewer that have taken this long.
@@ -37,6 +38,8 @@ class WorkClock:
         self._step_begun = self._lap_begun = self.now()
         self._steps = deque[Work](maxlen=_STEPS)
         self._are_whole = False
+        self._idle_seconds = deque[float](maxlen=_STEPS)
+        self._were_idle = deque[bool](maxlen=_COUNTED_TURNS)
 
     def now(self) -> float:
         return time.monotonic() - self.waited
@@ -59,6 +62,19 @@ class WorkClock:
         return self._lap_begun - begun
 
     def end_step(self, fraction: float, *, is_whole: bool = False) -> None:
+        self._were_idle.clear()
+        self._add_step(fraction, is_whole=is_whole)
+
+    def end_turn(self, *, is_idle: bool) -> None:
+        """Call it instead while the machines take turns."""
+        self._were_idle.append(is_idle)
+        if is_idle:
+            self._idle_seconds.append(self.now() - self._step_begun)
+            self._step_begun = self.now()
+        else:
+            self._add_step(1.0, is_whole=True)
+
+    def _add_step(self, fraction: float, *, is_whole: bool) -> None:
         if is_whole != self._are_whole:
             self._are_whole = is_whole
             self._steps.clear()
@@ -78,7 +94,11 @@ class WorkClock:
         if len(self._steps) < _LEAST_STEPS:
             return None
         usual = sorted(self._steps, key=lambda step: step.seconds / step.fraction)[:-_OUTLIERS]
-        return Work(fmean(step.fraction for step in usual), fmean(step.seconds for step in usual))
+        seconds = fmean(step.seconds for step in usual)
+        if idle := fmean(self._were_idle or [0]):
+            idle_seconds = fmean(sorted(self._idle_seconds)[:-1] or self._idle_seconds)
+            return Work(1 - idle, (1 - idle) * seconds + idle * idle_seconds)
+        return Work(fmean(step.fraction for step in usual), seconds)
 
 
 class _Batch(NamedTuple):

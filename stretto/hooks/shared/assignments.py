@@ -25,11 +25,19 @@ class Assignment(Message):
     """From step ``start`` on, the machines train these ``fractions`` of each step. The fractions add up to 1.
 
     If it ``is_whole``, no batch is sliced. Each machine computes all of it, to time that, and counts with its fraction.
+    If it has ``turns``, each machine trains so many whole steps of each cycle instead (``cycles.py``).
     """
 
     start: int
     fractions: tuple[float, ...]
     is_whole: bool = False
+    turns: tuple[int, ...] = ()
+
+    @classmethod
+    def of_turns(cls, start: int, turns: tuple[int, ...]) -> Assignment:
+        """A single machine needs no turns."""
+        fractions = tuple(count / sum(turns) for count in turns)
+        return cls(start, fractions, turns=turns if max(fractions) < 1 else ())
 
     @classmethod
     def to_one(cls, machine: int, machines: int, start: int = 0) -> Assignment:
@@ -39,6 +47,14 @@ class Assignment(Message):
     def workers(self) -> frozenset[int]:
         """The machines that have a fraction."""
         return frozenset(machine for machine, fraction in enumerate(self.fractions) if fraction)
+
+    @property
+    def cycle_length(self) -> int:
+        return sum(self.turns) or 1
+
+    def round_up(self, step: int) -> int:
+        """Return the first step, from this one on, that begins a cycle."""
+        return step + (self.start - step) % self.cycle_length
 
     def fraction_of(self, machine: int) -> float:
         return self.fractions[machine] if machine < len(self.fractions) else 0.0

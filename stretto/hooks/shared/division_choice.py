@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from .reasons import Cause, Reason, because
-from .recipes import BATCHES, EPOCHS, SLICES, Recipe
+from .recipes import BATCHES, EPOCHS, SLICES, TURNS, Recipe
 
 
 class Choice(NamedTuple):
@@ -30,9 +30,10 @@ def choose(wanted: str, recipe: Recipe, machines: int) -> Choice:
     if has_one_for_each or recipe.micro_batches > 1:
         cause = Cause.HAS_PROMPTS if recipe.generates else Cause.ACCUMULATES
         return Choice(BATCHES, because(cause, recipe.framework or "the script", recipe.micro_batches))
+    whole_steps = EPOCHS if recipe.turn_obstacle else TURNS
     if recipe.loss_obstacle:
-        return Choice(EPOCHS, because(Cause.INSEPARABLE_LOSS, recipe.loss_obstacle))
-    return Choice(EPOCHS, because(Cause.UNKNOWN_LOSS if has_slices else Cause.NO_SLICES))
+        return Choice(whole_steps, because(Cause.INSEPARABLE_LOSS, recipe.loss_obstacle))
+    return Choice(whole_steps, because(Cause.UNKNOWN_LOSS if has_slices else Cause.NO_SLICES))
 
 
 def choose_at_start(wanted: str, recipe: Recipe, machines: int) -> str:
@@ -41,5 +42,7 @@ def choose_at_start(wanted: str, recipe: Recipe, machines: int) -> str:
     These steps are shared unless that is ruled out already. Batches stay whole until the loss is known.
     """
     at_best = replace(recipe, is_mean=True, slices=recipe.slices if recipe.batch_size else machines)
+    if recipe.ranks == 1 and not recipe.generates:
+        at_best = replace(at_best, turn_obstacle="")
     division = choose(wanted, at_best, machines).division
     return BATCHES if division == SLICES and not recipe.is_mean else division

@@ -9,6 +9,7 @@ class Feature(Enum):
     TAKEOVER = "takeover/"
     MICRO_BATCHES = "accumulation/"
     LOSS_WEIGHTS = "loss/"
+    TURNS = "turns/"
     REPLAY = "past/"
     RANK = "script/rank.py"
     DATA = "data/"

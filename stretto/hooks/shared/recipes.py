@@ -7,11 +7,13 @@ from typing import Final, Literal
 
 from ..encoding import Message
 
-# The divisions. With the last two, the machines share each step.
+# The divisions. With the second and the third, the machines share each step.
 EPOCHS: Final = "epochs"
 BATCHES: Final = "batches"
 SLICES: Final = "slices"
+TURNS: Final = "turns"
 DEFAULT_DIVISION: Final = EPOCHS
+NO_LOADER: Final = "the batches do not all come from a DataLoader"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,6 +29,7 @@ class Recipe(Message):
         is_mean: whether the loss adds up over independent samples or tokens, so that slices keep it.
         is_known: whether the framework vouches for that and counts the tokens, so that the loss needs no test.
         loss_obstacle: what the test has found against slices, as a clause.
+        turn_obstacle: why the machines cannot take turns, as a clause; empty if they can.
         generates: whether a micro-batch is a prompt, whose completions the model samples.
         steps: the length of the whole training on one machine; 0 if that is not known.
         last_step: the number of the last step, if the training ends by steps.
@@ -44,6 +47,7 @@ class Recipe(Message):
     is_mean: bool = False
     is_known: bool = False
     loss_obstacle: str = ""
+    turn_obstacle: str = NO_LOADER
     generates: bool = False
     steps: int = 0
     last_step: int | None = None

@@ -13,6 +13,7 @@ SLICING: Final = "slices"
 DEFERRING: Final = "placeholders"
 TRACKING: Final = "tracked outputs"
 SKIPPING: Final = "skipped steps"
+TURN_TAKING: Final = "turns"
 RAISED: Final = "raised"
-FLAGS: Final = (LOSS_TEST, SLICING, DEFERRING, TRACKING, SKIPPING, RAISED)
+FLAGS: Final = (LOSS_TEST, SLICING, DEFERRING, TRACKING, SKIPPING, TURN_TAKING, RAISED)
 """A file has one byte for each. The last one says that the script has ended with an uncaught exception."""

@@ -42,7 +42,14 @@ class AllReduceSchedule:
     @property
     def is_needed(self) -> bool:
         """Whether this rank takes part in the all-reduce of the step in progress."""
-        return self.is_enabled and not (self._orders.is_fast_forwarding or self._training.is_alone)
+        return self.is_enabled and not (self._orders.is_fast_forwarding or self._training.is_alone or self.skips_update)
+
+    @property
+    def skips_update(self) -> bool:
+        """Whether the step in progress changes no weights. With local steps, each of the machine's own turns does."""
+        if (turn := self._orders.turn) is None:
+            return False
+        return not turn.has_update if self.is_enabled else turn.batch is None
 
     @property
     def is_owed(self) -> bool:

@@ -148,6 +148,7 @@ class StepController:
     def abandon_step(self, continue_from: int | None = None) -> None:
         """Drop the step in progress, if there is one. The count may continue from another step of the run."""
         self._phases.advance(PhaseEvent.ABANDON_STEP)
+        self.orders.set_turn(None)
         self._clear_work()
         if continue_from is not None:
             self.syncs.on_jump(continue_from - self.counter.global_step)

@@ -11,13 +11,19 @@ from dataclasses import replace
 
 from ..messages.rounds import Resume
 from ..shared.assignments import Assignment, StepAssignment, assignment_at
+from ..shared.cycles import Turn
 from .counter import StepCounter
+from .divisions import TAKING_TURNS, RankDivision
 from .optimizer_calls import ParameterSet
 from .training import ScriptTraining
 
 
 class RunOrders:
-    """The orders of the last sync point, which are in ``latest``, applied to the script's step."""
+    """The orders of the last sync point, which are in ``latest``, applied to the script's step.
+
+    Attributes:
+        turn: that of the step in progress, if it is in a cycle of turns.
+    """
 
     def __init__(self, first_fractions: tuple[float, ...], training: ScriptTraining, counter: StepCounter) -> None:
         self._training = training
@@ -25,6 +31,7 @@ class RunOrders:
         self._shared: tuple[Assignment, ...] = (Assignment(0, first_fractions),)
         self._alone = (Assignment.to_one(training.machine, training.machines),)
         self.latest = Resume(steps=1)
+        self.turn: Turn | None = None
 
     @property
     def _assignments(self) -> tuple[Assignment, ...]:
@@ -34,10 +41,39 @@ class RunOrders:
         self.latest = orders
         self._shared = orders.assignments or self._shared
         self._training.set_alone(orders.is_alone, is_undivided=orders.is_undivided)
+        if orders.turns_since is not None:
+            self._training.note_turns()
 
     def use_own_rates(self) -> None:
         """Drop the fixed learning rates of the last round, once the script's scheduler agrees with the others'."""
         self.latest = replace(self.latest, rates={})
+
+    def set_turn(self, turn: Turn | None) -> None:
+        self.turn = turn
+
+    @property
+    def expects_turns(self) -> bool:
+        """Whether this script takes turns now, or soon."""
+        return self.latest.is_active and any(assignment.turns for assignment in self._assignments)
+
+    def find_turns(self, step: int) -> Assignment | None:
+        """Return the assignment of this step, if this script takes turns in it."""
+        assignment = assignment_at(self._assignments, step)
+        return assignment if assignment.turns and self.latest.is_active and not self.fast_forwards(step) else None
+
+    @property
+    def division(self) -> RankDivision:
+        """The division of the step in progress."""
+        return self._division_at(self._counter.current_step) if self.turn is None else TAKING_TURNS
+
+    def _division_at(self, step: int) -> RankDivision:
+        return self._training.division if self.find_turns(step) is None else TAKING_TURNS
+
+    @property
+    def has_whole_steps(self) -> bool:
+        """Whether the machines are in lockstep, and each computes all of a step or nothing."""
+        division = self.division
+        return division.is_in_lockstep and not division.shares_steps
 
     def assignment_for(self, step: int, count: int) -> StepAssignment:
         """Return this machine's work in a step of ``count`` micro-batches. A loader may ask for a later step."""
@@ -45,13 +81,15 @@ class RunOrders:
             return StepAssignment()
         training = self._training
         assignment = assignment_at(self._assignments, step)
-        return training.division.assign(assignment, training.machine, step, count, training.recipe.micro_batches)
+        return self._division_at(step).assign(assignment, training.machine, step, count, training.recipe.micro_batches)
 
     def keeps_whole(self, step: int) -> bool:
         """Return whether the batches of this step are not to be sliced."""
         if self.fast_forwards(step):
             return self._training.is_undivided
-        return self._training.is_alone or assignment_at(self._assignments, step).is_whole
+        training = self._training
+        assignment = assignment_at(self._assignments, step)
+        return training.is_alone or assignment.is_whole or bool(assignment.turns) or training.division is TAKING_TURNS
 
     @property
     def usual_fraction(self) -> float:

@@ -18,6 +18,7 @@ class ScriptTraining:
         is_run_by_trainer: whether a framework runs the whole loop.
         is_alone: whether the script computes all of each step itself, and stops only for rounds.
         is_undivided: whether no step of the run was divided so far. The script then has its own random numbers.
+        has_taken_turns: whether the run has, so that each machine needs random numbers of its own.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -30,6 +31,7 @@ class ScriptTraining:
         self.is_run_by_trainer = False
         self.is_alone = settings.briefing.is_alone and settings.all_reduces
         self.is_undivided = self.is_alone and settings.briefing.is_undivided
+        self.has_taken_turns = False
         self._deviation: Reason | None = None
         self._lack_of_state: Reason | None = None
 
@@ -89,6 +91,9 @@ class ScriptTraining:
         self._deviation = self._deviation or reason
         if reason.cause is Cause.LACKS_STATE:
             self._lack_of_state = self._lack_of_state or reason
+
+    def note_turns(self) -> None:
+        self.has_taken_turns = True
 
     def set_alone(self, is_alone: bool, *, is_undivided: bool) -> None:
         self.is_alone = is_alone

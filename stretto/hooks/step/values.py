@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from ..messages.gradients import Gradients
+from ..shared.cycles import Turn
 
 
 @dataclass(frozen=True)
@@ -96,6 +97,8 @@ class OwnPart(NamedTuple):
         plan: None unless an adapter has begun the step.
         covered: how many micro-batches of the plan count from this machine, with those that it has taken over.
         tokens: None unless the loss is a mean over tokens.
+        turn: None outside the cycles of turns.
+        summed_steps: of how many steps its gradients are the sum.
     """
 
     usual_fraction: float
@@ -103,6 +106,8 @@ class OwnPart(NamedTuple):
     covered: int
     tokens: TokenCount | None
     framework_accumulates: bool
+    turn: Turn | None = None
+    summed_steps: int = 1
 
 
 class Weighting(NamedTuple):

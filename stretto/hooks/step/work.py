@@ -43,6 +43,17 @@ class StepWork:
 
     # For the adapters and the hooks
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether this is another machine's turn, in which the rank needs no gradients."""
+        return (turn := self._orders.turn) is not None and turn.batch is None and self._all_reduce.skips_update
+
+    @property
+    def summed_steps(self) -> int:
+        """Of how many of this machine's turns the next all-reduce gets the sum."""
+        turn = self._orders.turn
+        return 1 if turn is None or self._all_reduce.count_answered(self._counter.current_step) else max(1, turn.own)
+
     def take_micro_batches(self, index: int, *, ends_step: bool) -> list[int]:
         """Return the micro-batches to compute in place of the one that the framework has reached.
 
@@ -84,7 +95,7 @@ class StepWork:
         assert self.plan is not None
         self.sliced = sliced
         if self._all_reduce.is_enabled:
-            self._loss_scale = self._training.division.loss_scale(self._own_part, sliced)
+            self._loss_scale = self._orders.division.loss_scale(self._own_part, sliced)
         else:
             self._loss_scale = self.plan.local_factor if self.plan.scales_loss else 1.0
 
@@ -92,7 +103,7 @@ class StepWork:
         """Return the factor on the loss of this backward pass. ``sliced`` describes a plain loop's batch."""
         if self.plan is not None:
             return self._loss_scale
-        return self._training.division.loss_scale(self._own_part, sliced) if self._all_reduce.is_enabled else 1.0
+        return self._orders.division.loss_scale(self._own_part, sliced) if self._all_reduce.is_enabled else 1.0
 
     def foresee_contribution(self) -> Contribution | None:
         """Return the contribution that is expected after the backward pass that begins now, if any is."""
@@ -107,7 +118,7 @@ class StepWork:
     @property
     def workload(self) -> float:
         """How much of a whole step the rank computes."""
-        if self._orders.is_fast_forwarding:
+        if self._orders.is_fast_forwarding or self.is_idle:
             return 0.0
         if self.plan is None:
             return 1.0 if self.is_whole else self._orders.usual_fraction
@@ -128,7 +139,7 @@ class StepWork:
     @property
     def contributed_micro_batches(self) -> float:
         """The fraction of the micro-batches that count from this rank."""
-        if self._orders.is_fast_forwarding:
+        if self._orders.is_fast_forwarding or self.is_idle:
             return 0.0
         return 1.0 if self.plan is None else len(self._covered) / self.plan.count
 
@@ -157,8 +168,10 @@ class StepWork:
 
     def describe(self, *, can_recompute: bool) -> Contribution:
         step = self._counter.current_step
-        weighting = self._training.division.weigh(self._own_part)
+        weighting = self._orders.division.weigh(self._own_part)
         contribution = Contribution(step, self._all_reduce.count_answered(step), *weighting)
+        if self._orders.has_whole_steps:
+            return contribution
         if self.has_whole_batch:
             return replace(contribution, weight=1.0, fraction=1.0, tokens=None)
         if self.plan is None:
@@ -181,7 +194,7 @@ class StepWork:
     def on_reduced(self, offered: Contribution) -> None:
         """Prepare for a further backward pass. It adds to a result that all machines have, which must count once."""
         self.has_whole_batch = False
-        if self.plan is not None and offered.fraction:
+        if self.plan is not None and offered.fraction and not self._orders.has_whole_steps:
             self._loss_scale = self._loss_scale * self._weight / offered.fraction
             self._weight = offered.fraction
 
@@ -192,4 +205,12 @@ class StepWork:
     @property
     def _own_part(self) -> OwnPart:
         accumulates = self._training.recipe.micro_batches > 1
-        return OwnPart(self._orders.usual_fraction, self.plan, len(self._covered), self.tokens, accumulates)
+        return OwnPart(
+            self._orders.usual_fraction,
+            self.plan,
+            len(self._covered),
+            self.tokens,
+            accumulates,
+            self._orders.turn,
+            self.summed_steps,
+        )

@@ -163,11 +163,12 @@ class CountRestarted(NamedTuple):
 
 
 class StepReduced(NamedTuple):
-    """An all-reduce has had this ``fraction`` of the samples of its step. Recent steps had ``all_reduces`` of them."""
+    """An all-reduce has had this ``fraction`` of the samples of so many ``steps``, each with ``all_reduces``."""
 
     step: int
     all_reduces: int
     fraction: float
+    steps: int = 1
 
 
 class GradientsJudged(NamedTuple):
@@ -337,6 +338,7 @@ def _choose_trainer(state: RunState, machine: int) -> RunState:
         trainer=machine,
         is_undivided=before.is_undivided or not state.has_begun,
         calls=before.calls,
+        avoids_turns_until=before.avoids_turns_until,
         failed_at=before.failed_at,
         comparison=before.comparison,
     )
@@ -351,7 +353,8 @@ def _begin_again(state: RunState) -> RunState:
         return fresh
     own = state.all_reduce
     all_reduce = AllReduceState(deviation=own.deviation, rounded_steps=own.rounded_steps, local_steps=own.local_steps)
-    return replace(fresh, steps=state.steps, sharing=Sharing(missed=state.sharing.missed), all_reduce=all_reduce)
+    sharing = Sharing(missed=state.sharing.missed, turns_since=state.sharing.turns_since)
+    return replace(fresh, steps=state.steps, sharing=sharing, all_reduce=all_reduce)
 
 
 def _change_round(state: RunState, event: _RoundChange) -> RunState:
@@ -465,11 +468,12 @@ def _change_mode(state: RunState, event: _ModeChange) -> RunState:
 def _count_all_reduce(state: RunState, event: StepReduced) -> RunState:
     own = state.all_reduce
     if event.step != own.step and own.rounds:
-        own = replace(own, rounded_steps=own.rounded_steps | {own.bits: own.rounded_steps.get(own.bits, 0) + 1})
+        count = own.rounded_steps.get(own.bits, 0) + event.steps
+        own = replace(own, rounded_steps=own.rounded_steps | {own.bits: count})
     own = replace(own, step=event.step, all_reduces=event.all_reduces)
     # A step with several backward passes has several all-reduces, but lacks its samples only once.
     if event.fraction == 1 or event.step == own.short_step:
         return replace(state, all_reduce=own)
-    sharing = replace(state.sharing, missed=state.sharing.missed + max(0.0, 1 - event.fraction))
+    sharing = replace(state.sharing, missed=state.sharing.missed + max(0.0, 1 - event.fraction) * event.steps)
     state = replace(state, sharing=sharing, all_reduce=replace(own, short_step=event.step))
     return apply(state, DeviationFound(because(Cause.INCOMPLETE_STEP, event.step, event.fraction)))

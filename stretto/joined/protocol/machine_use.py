@@ -1,9 +1,11 @@
-"""What all machines know of the choice between shared steps and one machine that trains alone.
+"""What all machines know of the choice among shared steps, turns, and one machine that trains alone.
 
 A default run goes through these phases, each of which may be left out::
 
     apart ─► shared steps ─► chosen ─► alone ─► alone, and calls its spares ─► shared steps
       └─────────────────────────────────┘
+
+Later in a long training, turns may take the place of shared steps, and give it back if they prove too slow.
 
 While one machine trains alone, the others are *spares* without a script. No weights travel in the rounds. The spares
 fetch copies of the run in the background, and if the trainer is lost, one of them continues from the latest copy.
@@ -35,6 +37,7 @@ class StepTimes(Struct, frozen=True, kw_only=True):
         computing: the fraction of this time that the busiest of so many ``workers`` has needed for its part.
         shared: with all waits, in the latest windows.
         lost: the sum of what shared steps have lately taken longer than whole ones.
+        in_vain: for how long turns have lately been no clear gain.
         epoch_end: the step up to which the training is expected to go on at least.
     """
 
@@ -45,11 +48,12 @@ class StepTimes(Struct, frozen=True, kw_only=True):
     shared: tuple[float, ...] = ()
     window: Window = Window()
     lost: float = 0.0
+    in_vain: float = 0.0
     epoch_end: int = 0
 
 
 class Comparison(Struct, frozen=True, kw_only=True):
-    """The seconds of a step by which a run has last preferred one machine. It holds until step ``expires``."""
+    """The seconds of a step by which a run has last chosen one machine or turns. It holds until step ``expires``."""
 
     alone: float = 0.0
     shared: float = 0.0
@@ -70,6 +74,9 @@ class MachineUse(Struct, frozen=True, kw_only=True):
         calls_spares: whether their scripts start, to share the steps again.
         calls: how often they were called.
         avoids_local_steps: whether those would gain too little over one machine.
+        takes_turns: whether the machines that are ready get turns.
+        before_turns: the time of a step without them, as a fraction of that on one machine.
+        avoids_turns_until: the step before which they are not tried again.
         failed_at: the step in which a trainer's script has last failed for good.
     """
 
@@ -82,6 +89,9 @@ class MachineUse(Struct, frozen=True, kw_only=True):
     calls_spares: bool = False
     calls: int = 0
     avoids_local_steps: bool = False
+    takes_turns: bool = False
+    before_turns: float = 1.0
+    avoids_turns_until: int = 0
     failed_at: int = -1
     times: StepTimes = StepTimes()
     comparison: Comparison = Comparison()

@@ -28,6 +28,7 @@ class Sharing(Struct, frozen=True, kw_only=True):
         seeds: for those of them that have another order of the data, their own epoch and the leader's seed for it.
         had_other_data: whether a script has had another order, or another count of the steps.
         has_own_loop: whether the script's own code sees each machine's losses and batches, and may decide by them.
+        turns_since: the step in which the machines have first taken turns.
     """
 
     assignments: tuple[Assignment, ...] = ()
@@ -45,6 +46,17 @@ class Sharing(Struct, frozen=True, kw_only=True):
     seeds: dict[int, tuple[int, int]] = {}
     had_other_data: bool = False
     has_own_loop: bool = False
+    turns_since: int | None = None
+
+    @property
+    def has_turns(self) -> bool:
+        """Whether the newest assignment has."""
+        return bool(self.assignments and self.assignments[-1].turns)
+
+    @property
+    def cycle_length(self) -> int:
+        """The steps in which each machine of the newest assignment computes at least once. Intervals count in these."""
+        return self.assignments[-1].cycle_length if self.assignments else 1
 
     def work(self, machine: int, after: int, until: int) -> float:
         """Return the sum of a machine's fractions of these steps."""

@@ -44,7 +44,7 @@ class Start:
         found = gather(self._group, (config.options, self._host.find_speed()), tuple[Options, Speed])
         options = next(iter(found.values()))[0]
         self._speeds = [found[machine][1] if machine in found else Speed() for machine in range(config.machines)]
-        may_guess = options.strategy is None and options.data != "own" and options.divide != "steps"
+        may_guess = options.strategy is None and options.data != "own" and options.divide in ("auto", "epochs")
         sizes, source = shares.choose_shares(self._speeds, may_guess=may_guess)
         if sizes and source:
             self._say(Detail(f"the shares of the data are {_ratio(sizes)}, by {explain(source)}"))
@@ -81,7 +81,7 @@ class Start:
         self._weights.publish(replace(config, frozen=b"" if first.has_loaded_state else first.frozen))
         if self._reason is not None and division.has_shards:
             self._say(f"the machines do not share their steps{since(self._reason)}")
-        elif self._reason is not None:
+        elif self._reason is not None and division.option == "steps":
             self._say(Detail(f"the machines share their steps{since(self._reason)}"))
         if script is not None:
             script.config = config

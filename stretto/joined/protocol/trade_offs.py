@@ -16,6 +16,8 @@ _CLEAR_GAIN: Final = 1.2
 _RESTART_SECONDS: Final = 20.0
 _SHORT_TRAINING: Final = 2000
 """Fewer steps than these cannot be divided without much harm."""
+_OWN_MODEL_SECONDS: Final = 600.0
+_GAIN_OF_TURNS: Final = 1.5
 _ENDLESS_EPOCH: Final = 1_000_000
 """A loop whose epoch has this many steps ends by its own count."""
 
@@ -79,3 +81,24 @@ def is_clear_gain(alone: float, shared: float) -> bool:
 def is_worth_calling_spares(alone: float, shared: float, steps_left: float, copy_seconds: float) -> bool:
     """Their scripts must start, and the trainer waits ``copy_seconds`` while they get its state."""
     return is_clear_gain(alone, shared) and (alone - shared) * steps_left >= _RESTART_SECONDS + copy_seconds
+
+
+def find_first_turn(step_seconds: float, last_step: int | None) -> int | None:
+    """Return the steps for which the default keeps the script's model; None if it does so to the end.
+
+    >>> find_first_turn(0.1, None), find_first_turn(2.0, 5000), find_first_turn(2.0, 1500)
+    (2000, 300, None)
+    """
+    if last_step and last_step <= _SHORT_TRAINING:
+        return None
+    return min(_SHORT_TRAINING, round(_OWN_MODEL_SECONDS / step_seconds))
+
+
+def is_fast_enough_for_turns(otherwise: float, with_turns: float) -> bool:
+    return otherwise >= _GAIN_OF_TURNS * with_turns
+
+
+def prefers_turns(otherwise: float, with_turns: float, steps_left: float) -> bool:
+    """Return whether the machines should take turns, given the seconds of a step."""
+    saves_enough = is_worth_another_model(otherwise - with_turns, steps_left)
+    return saves_enough and is_fast_enough_for_turns(otherwise, with_turns)

@@ -123,6 +123,7 @@ class SavedSharing(Struct, frozen=True):
     returned: frozenset[int] = frozenset()
     seeds: dict[int, tuple[int, int]] = {}
     had_other_data: bool = field(default=False, name="is_rough")
+    turns_since: int | None = None
 
 
 class SavedTiming(Struct):

@@ -29,7 +29,8 @@ class ResumeChecks:
         if current := self._resumed_by_sampler():
             self._say(
                 f"The script resumes with the batch sampler {current.unknown_sampler}. If that skips the batches that "
-                f"were trained, multiply their number by {1 / self._seat.interleaving.part}, because it yields the batches of "
+                f"were trained, multiply their number by {1 / self._seat.interleaving.part}, because it yields "
+                "the batches of "
                 "all machines. Otherwise this epoch repeats samples."
             )
 

@@ -13,7 +13,6 @@ from typing import Any, Final
 from ...data.lazy_batches import LazyBatch, load
 from ...intercept.patch import replace, replaced
 from ...shared.errors import UsageError
-from ...shared.features import Feature
 from ...shared.recipes import Recipe
 from ..context import AdapterContext, counts_batches_itself
 from .batches import SharedMicroBatches
@@ -161,8 +160,7 @@ class _Training:
         return loader
 
     def _is_undivided(self, recipe: Recipe) -> bool:
-        division = self._controller.division
-        return recipe.micro_batches == 1 and Feature.MICRO_BATCHES in division.features
+        return recipe.micro_batches == 1 and self._context.data.loading.leaves_out_batches
 
     def _choose_work(self, recipe: Recipe, loader: Any) -> SharedMicroBatches | SharedPrompts | None:
         context = self._context

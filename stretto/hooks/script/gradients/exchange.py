@@ -201,7 +201,7 @@ class GradientExchange:
         while True:
             with controller.interruptible():
                 contribution = controller.contribute(can_recompute=can_recompute)
-                answer = self._all_reduce(contribution, float(loss), inputs)
+                answer = self._all_reduce(contribution, float(loss) * controller.work.summed_steps, inputs)
                 self._multiply(controller.on_reduced(contribution, answer))
             if not answer.recompute:
                 return answer.loss if answer.is_reduced else loss * contribution.mean_factor
@@ -234,7 +234,7 @@ class GradientExchange:
                 inputs=inputs,
                 can_go_alone=self._controller.training.runs_whole_loop and not self._controller.syncs.has_synced,
                 seed=self._data.streams.seed_of_script,
-                **self._describe_slice(),
+                **self._describe_samples(),
                 seconds=self._end_lap(),
                 origin=self._find_origin(tiled),
                 content=tiled.digest_gradients() if connection.ranks > 1 else 0,
@@ -250,7 +250,10 @@ class GradientExchange:
             self._reduced = (self._reduced or set()) | {id(p) for p in tiled.parameters if p.grad is not None}
         return answer
 
-    def _describe_slice(self) -> dict[str, Any]:
+    def _describe_samples(self) -> dict[str, Any]:
+        orders = self._controller.orders
+        if orders.has_whole_steps:
+            return {"is_whole": True} if orders.turn is None else {"steps": orders.turn.length}
         if not self._data.slices.are_cut:
             return {}
         work = self._controller.work
@@ -287,7 +290,8 @@ class GradientExchange:
 
     def check(self, optimizer: Optimizer) -> None:
         """After a step, check that the optimizer has used only gradients that the all-reduce reaches."""
-        if not self._controller.all_reduce.is_enabled or self._controller.training.is_alone:
+        all_reduce = self._controller.all_reduce
+        if not all_reduce.is_enabled or all_reduce.skips_update or self._controller.training.is_alone:
             return
         used = {id(p) for p in parameters_of([optimizer]) if p.grad is not None}
         # Opacus replaces .grad by what it makes of the gradients of single samples.
@@ -315,6 +319,17 @@ class GradientExchange:
         for p in parameters_of([optimizer]):
             self._withheld.append((p, p.grad))
             p.grad = None
+
+    def withhold_after(self, optimizer: Optimizer, closure: Any) -> Any:
+        """Return an argument of ``step()``. If it is a closure, the gradients that it computes are hidden too."""
+
+        def compute_and_withhold(*args: Any, **kwargs: Any) -> Any:
+            self.give_back()
+            loss = closure(*args, **kwargs)
+            self.withhold(optimizer)
+            return loss
+
+        return compute_and_withhold if callable(closure) and not isinstance(closure, torch.nn.Module) else closure
 
     def give_back(self) -> None:
         while self._withheld:

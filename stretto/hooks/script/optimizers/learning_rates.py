@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from ...messages.rounds import Resume
 from ...shared.launcher_pipe import warn_for_all
 from ...shared.torch_internals import count_writes
+from .larger_batches import scale_settings
 from .momentum import adapt_momentum
 
 _ADAM: Final = re.compile("adam|adadelta", re.IGNORECASE)
@@ -61,8 +62,13 @@ class LearningRates:
         self.ignores_factor = False
         self._used: dict[str, Any] = {}
 
-    def apply(self, optimizer: Optimizer, name: str, resume: Resume, limits: Sequence[float] = ()) -> list[Any]:
-        """Set the rates of a step that begins, and return the script's own, lowered to the ``limits``."""
+    def apply(
+        self, optimizer: Optimizer, name: str, resume: Resume, limits: Sequence[float] = (), batches: float = 1.0
+    ) -> list[Any]:
+        """Set the rates of a step that begins, and return the script's own, lowered to the ``limits``.
+
+        ``batches``: for how many of the script's steps its update stands.
+        """
         if optimizer not in self._changes:  # (else it calls the step of its base class)
             self._wrappers.update(self._changes)
             changes = self._changes[optimizer] = []
@@ -75,6 +81,9 @@ class LearningRates:
                     used = self._choose(optimizer, group, given.get(number), resume)
                     is_adapted = self._factor is None and self._is_plain(optimizer, group)
                     momentum = adapt_momentum(optimizer, group, resume) if is_adapted else {}
+                    if is_adapted and batches > 1:
+                        momentum = scale_settings(optimizer, group | {"lr": used}, batches)
+                        used = momentum.pop("lr", used)
                     own_momentum = {key: group[key] for key in momentum}
                     changes.append(_Change(group, former, used, _count_writes(used), own_momentum))
                     group.update(momentum, lr=used)

@@ -11,10 +11,12 @@ from .epochs import EpochDivision
 from .interface import RankDivision
 from .micro_batches import MicroBatchDivision
 from .slices import SliceDivision
+from .turns import TurnDivision
 
-__all__ = ["DIVISIONS", "FEATURES", "RankDivision", "choose_division", "choose_later_division"]
+__all__ = ["DIVISIONS", "FEATURES", "TAKING_TURNS", "RankDivision", "choose_division", "choose_later_division"]
 
-_ALL: Final[tuple[RankDivision, ...]] = (EpochDivision(), MicroBatchDivision(), SliceDivision())
+TAKING_TURNS: Final[RankDivision] = TurnDivision()
+_ALL: Final[tuple[RankDivision, ...]] = (EpochDivision(), MicroBatchDivision(), SliceDivision(), TAKING_TURNS)
 DIVISIONS: Final = {division.name: division for division in _ALL}
 FEATURES: Final = frozenset(feature for division in _ALL for feature in division.features)
 

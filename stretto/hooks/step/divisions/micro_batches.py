@@ -19,6 +19,7 @@ class MicroBatchDivision:
     features = frozenset({Feature.MICRO_BATCHES})
     cut = None
     is_in_lockstep = True
+    shares_steps = True
 
     def fraction_of(self, assignment: Assignment, machine: int) -> float:
         return assignment.fraction_of(machine)

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.recipes import EPOCHS
 from stretto.joined.protocol.divisions.choosing import settle_division as settle_division
+from stretto.joined.protocol.divisions.descriptions import TURNS_CAVEAT as TURNS_CAVEAT
 from stretto.joined.protocol.divisions.divided_epochs import DividedEpochs
 from stretto.joined.protocol.divisions.fallback import begin_trial as begin_trial
 from stretto.joined.protocol.divisions.fallback import continue_trial as continue_trial

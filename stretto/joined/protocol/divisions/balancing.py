@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from stretto.hooks.shared.assignments import Assignment, assign_step, fit
-from stretto.hooks.shared.recipes import SLICES, Recipe
+from stretto.hooks.shared.recipes import SLICES, TURNS, Recipe
 from stretto.joined.protocol.status import Participant
 
 # Other fractions must make a step this many times as fast, and this much shorter. Smaller gains may be noise.
@@ -28,6 +28,8 @@ def update_speeds(
     for one in participants:
         if one.report.is_first:
             found.pop(one.machine, None)
+        elif one.report.whole_seconds and (work := one.report.work) is not None and work.fraction < 1:  # (turns)
+            found[one.machine] = 1 / one.report.whole_seconds, global_step
         elif (work := one.report.work) is not None and work.seconds > 0:
             found[one.machine] = work.fraction / work.seconds, global_step
         elif one.report.whole_seconds and one.machine not in found:
@@ -96,7 +98,7 @@ class Balancer:
 
 def find_workloads(recipe: Recipe, division: str, machines: int) -> tuple[float, float]:
     """Return the largest fraction that one of these equal machines has on average, and in a single step."""
-    count = recipe.micro_batches
+    count = 1 if division == TURNS else recipe.micro_batches
     slices = recipe.slices if division == SLICES else 1
     balancer = Balancer(micro_batches=count, slices=slices, machines=machines)
     assignment = Assignment(0, balancer.by_shares(dict.fromkeys(range(machines), 1.0)))

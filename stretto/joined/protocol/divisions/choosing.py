@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from stretto.errors import Disagreement, UsageError
 from stretto.hooks.shared.division_choice import Choice, choose
 from stretto.hooks.shared.reasons import Cause, because
-from stretto.hooks.shared.recipes import EPOCHS
+from stretto.hooks.shared.recipes import EPOCHS, TURNS
 from stretto.joined.protocol import data_checks, trade_offs
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.status import Participant
@@ -42,7 +42,10 @@ def settle_division(config: RunConfig, participants: Sequence[Participant]) -> C
         return Choice(choice.division)
     if wanted == "auto" and (cause := _find_obstacle(participants, config.machines)):
         return Choice(EPOCHS, because(cause))
-    if recipe.micro_batches * recipe.slices < 2 and not config.division:
+    if choice.division == TURNS:
+        if recipe.turn_obstacle and not config.division:
+            raise UsageError(f"the machines cannot take turns, since {recipe.turn_obstacle}; leave --divide turns out")
+    elif recipe.micro_batches * recipe.slices < 2 and not config.division:
         raise UsageError(
             "the machines cannot share the steps of this script. That needs a loop that accumulates gradients, or "
             "a DataLoader that draws several samples by index for each batch. Use --divide epochs, with local steps"

@@ -9,6 +9,9 @@ from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.status import Report
 
 _LONG_WARM_UP: Final = 0.2
+TURNS_CAVEAT: Final = (
+    "The model gets fewer and larger updates than alone, and the loop's training metrics are estimates"
+)
 
 
 class Introduction(NamedTuple):
@@ -59,6 +62,15 @@ def describe_slices(report: Report) -> Introduction:
     changes = "slices change batch norm, a mean over tokens, and a loss that sums or compares samples"
     warning = "; ".join(filter(None, ["" if recipe.is_mean else changes, _warn_of_checkpoint(report)]))
     return Introduction("slice each batch", caveat, ". ".join(others), warning)
+
+
+def describe_turns(report: Report) -> Introduction:
+    return Introduction(
+        "take turns at whole batches",
+        caveat=TURNS_CAVEAT,
+        detail="The script keeps its steps and its schedule",
+        warning=_warn_of_checkpoint(report),
+    )
 
 
 def _describe_accumulation(report: Report) -> str:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from stretto.hooks.messages.leader import ENDING
 from stretto.hooks.shared.reasons import Cause, Reason, because
-from stretto.hooks.shared.recipes import EPOCHS, SLICES
+from stretto.hooks.shared.recipes import EPOCHS, SLICES, TURNS
 from stretto.joined.protocol.retries import EXCEPTION, find_blamed
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.sharing import Trial
@@ -22,7 +22,12 @@ def begin_trial(config: RunConfig, state: RunState, participants: Sequence[Parti
     """Before the first round, return what a later change needs to know; None if the division is final."""
     first = participants[0]
     data = first.report.data
-    if config.options.divide != "auto" or config.division == EPOCHS or state.has_begun or data.recipe.checkpoint:
+    if (
+        config.options.divide != "auto"
+        or config.division in (EPOCHS, TURNS)
+        or state.has_begun
+        or data.recipe.checkpoint
+    ):
         return None
     if state.use.trainer is not None:
         return None

@@ -1,4 +1,4 @@
-"""Chooses, before each round, whether the machines share their steps or one of them trains alone.
+"""Chooses, before each round, whether the machines share their steps, take turns, or let one train alone.
 
 ``machine_use.py`` has the phases. Among machines that share, ``balancing.py`` leaves out those that are too slow.
 """
@@ -11,13 +11,14 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from stretto.hooks.shared.reasons import Cause, because
-from stretto.hooks.shared.recipes import SLICES
+from stretto.hooks.shared.recipes import SLICES, TURNS
 from stretto.hooks.shared.shortcuts import SLICING
 from stretto.hooks.shared.tiles import EXACT
 from stretto.joined.protocol import events, trade_offs
 from stretto.joined.protocol.divisions import step_times
 from stretto.joined.protocol.divisions.balancing import find_workloads
 from stretto.joined.protocol.divisions.step_times import FRESH_STEPS
+from stretto.joined.protocol.divisions.turn_choice import TurnChoice
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.layout import count_weights
 from stretto.joined.protocol.machine_use import Comparison, MachineUse
@@ -27,6 +28,7 @@ from stretto.joined.protocol.status import Participant, Status
 from stretto.joined.protocol.sync import choosing
 from stretto.joined.protocol.sync.choosing import LEAST_BITS
 from stretto.joined.protocol.sync.step_costs import StepCosts
+from stretto.joined.protocol.sync.turn_costs import TurnCosts
 
 _LEAST_STEPS_FOR_TIMING: Final = 50
 """In a shorter training, the whole steps would cost too much of the gain."""
@@ -71,13 +73,14 @@ class MachineCount:
         self._active = active
         self._step = active[0].global_step
         self._data = active[0].report.data
+        self._turns = TurnChoice(config, statuses, active)
 
     def review(self, state: RunState) -> RunState:
         """Return the state from which the round is planned."""
         if any(one.report.hides_gradients for one in self._active):  # (a copy would lack that optimizer's state)
-            return _update(state, trainer=None, chosen=None, is_apart=False, needs_timing=False)
+            return _update(state, trainer=None, chosen=None, is_apart=False, needs_timing=False, takes_turns=False)
         if not self._config.may_train_alone:
-            return _update(state, calls_spares=state.use.trainer is not None and self._has_work_for_others)
+            return self._use_all_machines(state)
         has_probed = needs_probe(self._config, state, self._statuses)
         state = _update(state, times=step_times.measure(state, self._active))
         if state.use.trainer is not None:
@@ -86,11 +89,21 @@ class MachineCount:
             state = _update(state, is_undivided=True)
         if any(one.machine == state.use.chosen for one in self._active):
             return state
-        return self._review_sharing(_update(state, chosen=None))
+        state = _update(state, chosen=None)
+        return self._review_turns(state) if state.use.takes_turns else self._review_sharing(state)
+
+    def _use_all_machines(self, state: RunState) -> RunState:
+        """The user has chosen the division or the shares. Steps that cannot be shared then have turns at once."""
+        takes_turns = self._config.options.divide != "steps" and not self._can_share and self._turns.are_possible
+        has_work = len(self._statuses) > 1 and (takes_turns or self._can_share)
+        state = _update(state, takes_turns=takes_turns, calls_spares=state.use.trainer is not None and has_work)
+        if not takes_turns:
+            return state
+        return self._judge_local_turns(_update(state, times=step_times.measure(state, self._active)))
 
     @property
-    def _has_work_for_others(self) -> bool:
-        return len(self._statuses) > 1 and (self._data.recipe.micro_batches > 1 or self._has_slices)
+    def _can_share(self) -> bool:
+        return self._data.division != TURNS and (self._data.recipe.micro_batches > 1 or self._has_slices)
 
     @property
     def _has_slices(self) -> bool:
@@ -126,9 +139,10 @@ class MachineCount:
     def _compare(self, state: RunState, costs: StepCosts, shared: float) -> Comparison:
         pause = max(_PAUSE_SECONDS, costs.copy_seconds / _TRYING if state.use.calls else 0.0)
         steps = pause * 2 ** min(state.use.calls, _MAX_DOUBLINGS) / costs.alone
-        return Comparison(
-            alone=costs.alone, shared=shared, machines=len(self._statuses), expires=self._step + round(steps)
-        )
+        expires = self._step + round(steps)
+        if self._step < (first_turn := self._turns.find_first_step(state, costs.alone) or 0):
+            expires = min(expires, first_turn)
+        return Comparison(alone=costs.alone, shared=shared, machines=len(self._statuses), expires=expires)
 
     # While one machine trains
 
@@ -141,9 +155,15 @@ class MachineCount:
         if self._doubts_slices(state):
             state = _update(state, times=replace(state.use.times, computing=0.0))
         costs = self._find_costs(state, len(self._statuses))
-        state = _update(state, comparison=self._compare(state, costs, costs.shared))
+        state = _update(state, comparison=self._compare(state, costs, costs.shared), takes_turns=False)
+        otherwise = min(costs.alone, costs.shared) if self._can_share else costs.alone
+        turns = self._turns.propose(state, costs, otherwise)
+        if turns and trade_offs.is_worth_calling_spares(
+            costs.alone, turns.seconds, costs.steps_left, costs.copy_seconds
+        ):
+            return _update(self._begin_turns(state, turns, otherwise), calls_spares=True, calls=state.use.calls + 1)
         gains = trade_offs.is_worth_calling_spares(costs.alone, costs.shared, costs.steps_left, costs.copy_seconds)
-        if not (gains and self._has_work_for_others):
+        if not (gains and self._can_share):
             return state
         return _update(
             state, calls_spares=True, calls=state.use.calls + 1, avoids_local_steps=not costs.allows_local_steps
@@ -154,11 +174,38 @@ class MachineCount:
         is_old = self._active[0].report.effort.working > _DOUBT_SECONDS * (1 << state.use.calls)
         return is_old or _has_changed(state.use, len(self._statuses), _OTHER_STEPS)
 
-    # While all machines train
+    # While the machines take turns
+
+    def _begin_turns(self, state: RunState, turns: TurnCosts, otherwise: float) -> RunState:
+        return _update(
+            state,
+            takes_turns=True,
+            before_turns=otherwise / turns.step.alone,
+            comparison=self._compare(state, turns.step, turns.seconds),
+            avoids_local_steps=not turns.prefers_local_steps,
+        )
+
+    def _review_turns(self, state: RunState) -> RunState:
+        if self._turns.have_failed(state):
+            times = replace(state.use.times, shared=(), in_vain=0.0)
+            return _update(state, takes_turns=False, avoids_turns_until=2 * self._step, times=times)
+        if len(self._active) == 1 and self._can_stop_others(state):
+            return _update(state, takes_turns=False)
+        return self._judge_local_turns(state)
+
+    def _judge_local_turns(self, state: RunState) -> RunState:
+        costs = self._find_costs(state, len(self._active))
+        is_timed = bool(costs.alone) and len(self._active) > 1
+        prefers_local_steps = is_timed and self._turns.find_costs(state, costs).prefers_local_steps
+        return _judge_local_steps(state, avoids=not prefers_local_steps)
+
+    # While the machines share their steps
 
     def _review_sharing(self, state: RunState) -> RunState:
         costs = self._find_costs(state, len(self._active))
-        state = self._judge_local_steps(state, costs)
+        state = _judge_local_steps(
+            state, avoids=not costs.allows_local_steps if costs.alone else costs.keeps_all_reduce
+        )
         times = state.use.times
         is_timed = bool(costs.alone) and times.timed_at == self._step
         if state.use.is_apart and not any(one.report.whole_seconds for one in self._active):
@@ -166,13 +213,15 @@ class MachineCount:
         if state.use.needs_timing and not is_timed:
             return state
         shared = self._find_shared_seconds(state, costs)
-        is_slower = bool(costs.alone) and trade_offs.prefers_one_machine(
-            costs.alone, shared, self._count_steps_left(state)
-        )
+        loses_time = trade_offs.prefers_one_machine(costs.alone, shared, self._count_steps_left(state))
+        is_slower = bool(costs.alone) and (loses_time or self._data.division == TURNS)
         if self._is_timing_due(state, costs, is_slower=is_slower):
             return _update(state, needs_timing=True)
         was_apart = state.use.is_apart
         state = _update(state, needs_timing=False, is_apart=False)
+        otherwise = min(costs.alone, *times.shared or [costs.shared]) if self._can_share else costs.alone
+        if turns := self._turns.propose(state, costs, otherwise):
+            return self._begin_turns(state, turns, otherwise)
         if is_slower and self._can_stop_others(state):
             comparison = self._compare(state, costs, shared)
             fastest = step_times.find_fastest(state, times, self._active)
@@ -182,14 +231,6 @@ class MachineCount:
             slowdown = costs.with_all_reduce / costs.computing
             return apply(state, events.ObstacleFound(because(Cause.SLOW_LINK, slowdown)))
         return state
-
-    def _judge_local_steps(self, state: RunState, costs: StepCosts) -> RunState:
-        """The link monitor compares them only with the all-reduce."""
-        avoids = not costs.allows_local_steps if costs.alone else costs.keeps_all_reduce
-        own = state.all_reduce
-        if avoids and own.until is None and own.obstacle is not None and own.obstacle.cause is Cause.SLOW_LINK:
-            state = apply(state, events.LinkRecovered())
-        return _update(state, avoids_local_steps=avoids)
 
     def _find_shared_seconds(self, state: RunState, costs: StepCosts) -> float:
         """Return the measured time, or at first the predicted one; 0 while neither can be trusted."""
@@ -205,7 +246,7 @@ class MachineCount:
     def _is_timing_due(self, state: RunState, costs: StepCosts, *, is_slower: bool) -> bool:
         times = state.use.times
         if self._data.division != SLICES:
-            return False
+            return self._data.division == TURNS and not costs.alone
         if costs.alone:
             is_rare = self._step > _TIMING_GROWTH * times.timed_at
             has_newcomer = any(one.machine not in times.whole for one in self._active)
@@ -225,6 +266,14 @@ class MachineCount:
         # A script that has failed since the last round is about to start again.
         running = [s for s in self._statuses if s.state != "failed" or state.of(s.machine).round == state.round]
         return len(self._active) > 1 or all(state.of(status.machine).state in settled for status in running)
+
+
+def _judge_local_steps(state: RunState, *, avoids: bool) -> RunState:
+    """The link monitor compares them only with the all-reduce."""
+    own = state.all_reduce
+    if avoids and own.until is None and own.obstacle is not None and own.obstacle.cause is Cause.SLOW_LINK:
+        state = apply(state, events.LinkRecovered())
+    return _update(state, avoids_local_steps=avoids)
 
 
 def _update(state: RunState, **changes: Any) -> RunState:

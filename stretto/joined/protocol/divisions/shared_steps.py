@@ -1,4 +1,4 @@
-"""The machines train each step together, so each script makes the steps that it makes alone.
+"""The machines train each step together or take turns, so each script makes the steps that it makes alone.
 
 The active replicas reach each sync point after the same step. Any other replica catches up, and nobody waits for it:
 
@@ -20,11 +20,12 @@ from stretto.hooks.messages.data import DataOrder
 from stretto.hooks.messages.leader import ENDING, OFFSET, step_of_ending
 from stretto.hooks.messages.rounds import Resume
 from stretto.hooks.shared.assignments import Assignment, assignment_at
-from stretto.hooks.shared.recipes import BATCHES, SLICES, Recipe
+from stretto.hooks.shared.recipes import BATCHES, SLICES, TURNS, Recipe
 from stretto.joined.protocol import data_checks, events, rates
 from stretto.joined.protocol.attendance import can_catch_up, find_done, find_final, is_active
 from stretto.joined.protocol.divisions import descriptions, step_tally
-from stretto.joined.protocol.divisions.balancing import Balancer, find_workloads, update_speeds
+from stretto.joined.protocol.divisions.assigning import Assigner
+from stretto.joined.protocol.divisions.balancing import find_workloads
 from stretto.joined.protocol.divisions.interface import Extent, Pace, Workload
 from stretto.joined.protocol.divisions.machine_count import MachineCount
 from stretto.joined.protocol.events import apply
@@ -43,10 +44,8 @@ _NEAR: Final = 2
 
 
 class SharedSteps:
-    """The :class:`~stretto.joined.protocol.divisions.interface.Division` into whole micro-batches or into slices."""
+    """The :class:`~stretto.joined.protocol.divisions.interface.Division` into micro-batches, slices or turns."""
 
-    option = "steps"
-    activity = "share their steps"
     has_shards = False
     reassigns_work = True
     fast_forwards = True
@@ -57,8 +56,12 @@ class SharedSteps:
         self._config = config
         self.name = config.division
         self.shrinks_batches = config.division == SLICES
+        self.option = "turns" if config.division == TURNS else "steps"
+        self.activity = "take turns" if config.division == TURNS else "share their steps"
 
     def describe(self, first: Report) -> descriptions.Introduction:
+        if self.name == TURNS:
+            return descriptions.describe_turns(first)
         if self.shrinks_batches:
             return descriptions.describe_slices(first)
         return descriptions.describe_micro_batches(first)
@@ -141,6 +144,7 @@ class SharedSteps:
             missed=state.sharing.missed,
             origin=origin_of(first.report.initial_checksums),
             had_other_data=state.round > 0,
+            turns_since=state.sharing.turns_since,
         )
         return apply(state, events.CountRestarted(sharing))
 
@@ -154,8 +158,10 @@ class SharedSteps:
         # The active replicas have trained up to this round. Of those that are ready, the assigned ones train after it.
         active = _find_active(state, statuses, participants)
         ready = _find_ready(state, statuses, plan, active)
-        delay = state.cadence.stride if any(status.is_released for status in statuses) else 0
-        sharing = self._assign(state, ready, global_step, delay) if ready else state.sharing
+        stride = state.cadence.stride * state.sharing.cycle_length
+        delay = stride if any(status.is_released for status in statuses) else 0
+        assigner = Assigner(self._config, state, ready, active, self.sync_mode(state).is_synchronous)
+        sharing = assigner.assign(global_step, delay) if ready else state.sharing
         assigned = {one.machine for one in ready if _has_work(sharing, one.machine, global_step, active)}
         admitted = frozenset(assigned - active)
 
@@ -176,6 +182,7 @@ class SharedSteps:
         weights = self._weigh(state, plan, sorted(active & plan.weights.keys()))
         return dataclasses.replace(
             plan,
+            steps=-(-plan.steps // state.sharing.cycle_length),
             weights=weights,
             written={machine: tensors for machine, tensors in plan.written.items() if machine in weights},
             is_full=assigned != active,
@@ -212,37 +219,6 @@ class SharedSteps:
                 weights[machine] = work
         return weights
 
-    def _assign(self, state: RunState, ready: Sequence[Participant], global_step: int, delay: int) -> Sharing:
-        """Balance the work. A new assignment begins beyond all steps that scripts make or load before they get it."""
-        sharing = state.sharing
-        config = self._config
-        recipe = ready[0].report.data.recipe
-        speeds = update_speeds(sharing.speeds, ready, global_step)
-        balancer = Balancer(
-            micro_batches=recipe.micro_batches,
-            slices=recipe.slices if ready[0].report.data.division == SLICES else 1,
-            machines=config.machines,
-            is_synchronous=self.sync_mode(state).is_synchronous,
-            kept=_find_needed_leader(state, ready),
-        )
-        if (chosen := state.use.chosen) is not None and any(one.machine == chosen for one in ready):
-            fractions = Assignment.to_one(chosen, config.machines).fractions
-        elif config.has_given_shares:
-            fractions = balancer.by_shares({one.machine: config.share_of(one.machine) for one in ready})
-        else:
-            measured = {machine: speed for machine, (speed, _) in speeds.items()}
-            fractions = balancer.by_speeds([one.machine for one in ready], measured, sharing.assignments[-1].fractions)
-        is_whole = state.use.needs_timing
-        if (fractions, is_whole) == (sharing.assignments[-1].fractions, sharing.assignments[-1].is_whole):
-            return replace(sharing, speeds=speeds)
-        stays_whole = state.use.is_undivided and (is_whole or chosen is not None)
-        start = global_step + 1 + delay + (0 if stays_whole else max(_count_lead(one.report) for one in ready))
-        assignments = (
-            *(assignment for assignment in sharing.assignments if assignment.start < start),
-            Assignment(start, fractions, is_whole),
-        )
-        return replace(sharing, speeds=speeds, assignments=assignments)
-
     def find_short(self, plan: Plan) -> dict[int, int]:
         # Without a framework's count, a script that has left out a step ends an epoch at a lower number.
         active = [one for one in plan.participants if one.machine in plan.weights]
@@ -261,7 +237,13 @@ class SharedSteps:
         return apply(state, events.SharingUpdated(step_tally.settle(state, plan, survivors)))
 
     def find_factor(self, state: RunState, plan: Plan) -> float:
+        if self._has_local_turns(state) and self._config.options.strategy is None:
+            return rates.default_factor(state, [*filter(None, state.sharing.assignments[-1].turns)])
         return rates.factor_for_mean(len(plan.weights), state.agreement) if state.cadence.is_short else 1.0
+
+    def _has_local_turns(self, state: RunState) -> bool:
+        """Return whether each machine makes fewer updates than the script, as it does with divided epochs."""
+        return state.sharing.has_turns and not self.sync_mode(state).is_synchronous
 
     def measure_speeds(self, participants: Sequence[Participant]) -> Mapping[int, float]:
         return {}
@@ -283,13 +265,19 @@ class SharedSteps:
                 is_active=False,
                 is_alone=machine == use.trainer,
                 is_undivided=use.is_undivided,
+                turns_since=sharing.turns_since,
             )
         # A replica that was just admitted has the weights of a step that its script has yet to reach.
         settled = sharing.settled.get(machine, 0)
         epoch, seed = sharing.seeds.get(machine, (0, None))
+        after = order.global_step + (order.steps or 0) + lag + 1
+        if self.sync_mode(state).is_synchronous:  # A run that is saved between two cycles has each of their batches.
+            after = assignment_at(sharing.assignments, after).round_up(after)
         return dataclasses.replace(
             order,
-            steps=(order.steps or 0) + lag,
+            steps=after - 1 - order.global_step,
+            shortening=rates.shortening_of(state.factor) if self._has_local_turns(state) else order.shortening,
+            turns_since=sharing.turns_since,
             assignments=sharing.assignments,
             fast_forward_until=settled if settled > order.global_step else 0,
             calls_before_admission=sharing.calls_before_admission,
@@ -337,19 +325,6 @@ class SharedSteps:
         return assignment_at(
             state.sharing.assignments or [Assignment(0, self._config.first_fractions)], state.global_step + 1
         ).fraction_of(machine)
-
-
-def _find_needed_leader(state: RunState, ready: Sequence[Participant]) -> int | None:
-    """Return the leader of a plain loop if another script has replayed more. A false past may show only at the end."""
-    since = state.of(state.leader).admitted_at
-    others = [state.of(one.machine) for one in ready if one.machine != state.leader]
-    has_later = any(other.is_behind or other.admitted_at > since for other in others)
-    return state.leader if state.sharing.has_own_loop and has_later else None
-
-
-def _count_lead(report: Report) -> int:
-    # A loader that reads ahead may reach one step further than it has so far.
-    return report.data.read_ahead + bool(report.data.read_ahead)
 
 
 def _is_finished(statuses: Sequence[Status], state: RunState, global_step: int) -> bool:

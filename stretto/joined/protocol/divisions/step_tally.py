@@ -34,11 +34,12 @@ def settle(state: RunState, plan: Plan, survivors: Collection[int | None]) -> Sh
     settled = {}
     missed = sharing.missed
     is_all_reduced = plan.is_exact and any(machine in survivors for machine in plan.weights)
+    has_turns = bool(assignment_at(sharing.assignments, state.global_step).turns)
     for machine in range(sharing.machines):
         before = sharing.settled.get(machine, state.global_step)
         own = state.of(machine)
         if is_all_reduced:
-            covered = state.global_step if plan.has_whole_steps else state.all_reduce.step
+            covered = state.global_step if plan.has_whole_steps or has_turns else state.all_reduce.step
             before = max(before, min(covered, state.global_step))
         if machine in plan.weights and machine in survivors:
             settled[machine] = max(before, min(own.reached, global_steps[machine]))

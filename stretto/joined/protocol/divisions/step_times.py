@@ -73,21 +73,29 @@ def _add_micro_batches(report: Report) -> float:
 def _time_shared_steps(state: RunState, times: StepTimes, active: Sequence[Participant]) -> StepTimes:
     report = min(active, key=lambda one: one.machine).report
     own = state.all_reduce
-    conditions = (own.bits if own.until is None else 0, *sorted(one.machine for one in active))
+    conditions = (
+        own.bits if own.until is None else 0,
+        state.sharing.cycle_length,
+        *sorted(one.machine for one in active),
+    )
     begun = times.window
     now = Window(conditions, report.effort.steps, report.effort.waiting)
     if begun.conditions != conditions or begun.steps > now.steps:
-        return replace(times, window=now, shared=())
+        return replace(times, window=now, shared=(), in_vain=0.0)
     if _has_whole_batches(state, active[0].global_step):
         return replace(times, window=now)
     steps = now.steps - begun.steps
-    if report.work is None or steps < max(_LEAST_STEPS, 0 if own.until is None else state.cadence.interval):
+    least = max(_LEAST_STEPS, 0 if own.until is None else state.cadence.interval) * state.sharing.cycle_length
+    if report.work is None or steps < least:
         return times
     seconds = report.work.seconds + (now.waiting - begun.waiting) / steps
     times = replace(times, window=now, shared=(*times.shared, seconds)[-WINDOWS:])
     if not (alone := time_alone(state, times, active)):
         return times
     times = replace(times, lost=max(0.0, times.lost + steps * (seconds - alone)))
+    if state.sharing.has_turns:
+        gains = is_clear_gain(alone * state.use.before_turns, seconds)
+        return replace(times, in_vain=0.0 if gains else times.in_vain + steps * seconds)
     if len(times.shared) < WINDOWS:  # (the first slices may warm up)
         return times
     computing = max(one.report.work.seconds for one in active if one.report.work) / alone
@@ -97,4 +105,5 @@ def _time_shared_steps(state: RunState, times: StepTimes, active: Sequence[Parti
 def _has_whole_batches(state: RunState, step: int) -> bool:
     """They go on after their timing, for as many steps as the loaders have read ahead."""
     assignments = state.sharing.assignments
-    return assignments[-1].is_whole or assignment_at(assignments, step).is_whole
+    present = assignment_at(assignments, step)
+    return assignments[-1].is_whole or present.is_whole or bool(present.turns) != state.sharing.has_turns

@@ -8,6 +8,7 @@ from typing import Final
 
 from stretto.core.user_messages import Detail, UserMessage
 from stretto.hooks.messages.leader import RETRY, Decision
+from stretto.hooks.shared.division_choice import choose
 from stretto.hooks.shared.reasons import Reason
 from stretto.hooks.shared.shortcuts import SLICING
 from stretto.joined.protocol import attendance, rates
@@ -20,6 +21,7 @@ from stretto.joined.protocol.reporting.first_lines import describe_start, find_f
 from stretto.joined.protocol.reporting.reasons import explain
 from stretto.joined.protocol.reporting.spares import advise_sharing, describe_call, describe_choice
 from stretto.joined.protocol.reporting.sync_modes import describe_sync_mode
+from stretto.joined.protocol.reporting.turns import describe_end_of_turns, describe_turns
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig, RunState
 from stretto.joined.protocol.status import Participant, Status
 
@@ -49,6 +51,7 @@ class Notices:
         self._start: tuple[Sequence[Participant], int] | None = None
         """The first reports and the number of weights, until the machines are known to share their steps."""
         self._use = MachineUse()
+        self._has_named_turns = False
         self._present: dict[int, Status] | None = None
         self._spares: dict[int, Status] = {}
         self._returning: set[int] = set()
@@ -137,7 +140,7 @@ class Notices:
         if SLICING in config.disabled_shortcuts:
             return  # The line about the new start has said how the machines train.
         self._start = plan.participants, weights
-        if plan.state.use.trainer is not None or not plan.state.use.is_undivided:
+        if plan.state.use.trainer is not None or _has_divided(plan.state, config):
             self._say_start(plan, config)
 
     def _say_start(self, plan: Plan, config: RunConfig) -> None:
@@ -236,13 +239,21 @@ class Notices:
     def _describe_use(self, before: RunState, plan: Plan, config: RunConfig) -> None:
         use = plan.state.use
         if use.trainer is not None and before.use.trainer is None:
-            line = describe_choice(self._name(use.trainer), plan.state.global_step, use.comparison)
-            advice = advise_sharing(plan.participants[0].report.data, config.machines)
+            data = plan.participants[0].report.data
+            obstacle = None if _shares_steps(config) else choose("auto", data.recipe, config.machines).reason
+            line = describe_choice(self._name(use.trainer), plan.state.global_step, use.comparison, obstacle)
+            advice = advise_sharing(data, config.machines)
             self._say(f"{line}. {advice}" if use.comparison.machines > 1 else line)
         elif use.calls_spares and not self._use.calls_spares:
             self._say(describe_call(use.comparison))
-        elif not use.is_undivided and use.trainer is None:
+        elif before.round and plan.state.sharing.has_turns and not self._has_named_turns:
+            self._start = None
+            self._say(describe_turns(plan.state, config))
+        elif before.sharing.has_turns and not use.takes_turns and len(plan.weights) > 1:
+            self._say(describe_end_of_turns(plan.state, plan.participants))
+        elif use.trainer is None and _has_divided(plan.state, config):
             self._say_start(plan, config)
+        self._has_named_turns = use.takes_turns and (self._has_named_turns or plan.state.sharing.has_turns)
         self._use = use
 
     def _describe_rates(self, one: Participant, before: RunState, plan: Plan) -> None:
@@ -350,3 +361,12 @@ class Notices:
         if (key or text) not in self._said:
             self._said.add(key or text)
             self._say(text)
+
+
+def _shares_steps(config: RunConfig) -> bool:
+    return division_of(config).option != "turns"
+
+
+def _has_divided(state: RunState, config: RunConfig) -> bool:
+    """Return whether the machines have begun to divide their work as the division says."""
+    return not state.use.is_undivided if _shares_steps(config) else state.sharing.has_turns

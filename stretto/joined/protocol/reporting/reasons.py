@@ -67,6 +67,7 @@ _SENTENCES: Final = {
         "the scripts ended in different steps. Each sees another training loss and another time, so let the script "
         "stop by its steps or by an evaluation"
     ),
+    Cause.TOOK_TURNS: "the machines took turns from step {:,} on, with fewer and larger updates",
     Cause.WRONG_GRADIENTS: "it computes other gradients than another machine from the same samples; check its hardware",
     Cause.SAVED: "{}",
 }

@@ -16,6 +16,7 @@ from stretto.joined.protocol.sync.choosing import LEAST_BITS
 from stretto.monitoring.overview import Fidelity
 
 _WORTH_SAYING_SECONDS: Final = 0.05
+_GRAVE: Final = (Cause.UNEQUAL_CHOICES, Cause.UNEQUAL_ENDS)
 _VERDICTS: Final[dict[Fidelity, str]] = {
     "exact": "It matches single-machine training, except for float error, running statistics and random numbers",
     "rounded": "The gradients were rounded; --strategy allreduce keeps them exact",
@@ -31,13 +32,10 @@ def describe_sync_mode(state: RunState, config: RunConfig) -> str:
     if not sync_mode_of(config, state).is_synchronous:
         line = "they make local steps between exchanges, so the model may end worse than on one machine"
         return line + since(own.obstacle) + _offer_all_reduce(own)
-    how = (
-        f"their gradients in each step, rounded to {own.bits} bits"
-        if own.rounds
-        else "their exact gradients in each step"
-    )
+    when = f"once in {state.sharing.cycle_length} steps" if state.sharing.has_turns else "in each step"
+    how = f"their gradients {when}, rounded to {own.bits} bits" if own.rounds else f"their exact gradients {when}"
     slices = ", apart from what slices change," if own.slices_unknown_loss else ""
-    if own.local_steps or own.deviation or (own.rounded_steps and not own.rounds):
+    if own.local_steps or own.deviation or state.sharing.turns_since or (own.rounded_steps and not own.rounds):
         return f"they all-reduce {how}"
     if own.rounds:
         return f"they all-reduce {how}, which{slices} stays close to the model of one machine{_offer_exact(own)}"
@@ -75,6 +73,9 @@ def judge_model(state: RunState, config: RunConfig) -> Fidelity:
 
 
 def find_deviation(state: RunState) -> Reason | None:
+    if (first := state.sharing.turns_since) is not None and first <= max(state.global_step, state.all_reduce.step):
+        own = state.all_reduce.deviation
+        return own if own is not None and own.cause in _GRAVE else because(Cause.TOOK_TURNS, first)
     return state.all_reduce.deviation or (because(Cause.LOST_UPDATES) if state.sharing.missed else None)
 
 
@@ -92,10 +93,12 @@ def describe_model(state: RunState, config: RunConfig) -> str:
         return f"they made local steps{after}, {differs}"
     counts = [f"to {bits} bits in {count:,}" for bits, count in sorted(own.rounded_steps.items())]
     how = f"gradients, rounded {' and '.join(counts)} of the steps" if counts else "exact gradients in each step"
-    if state.use.trainer is not None and not counts:
+    if state.sharing.turns_since and not counts:
+        how = "exact gradients"
+    elif state.use.trainer is not None and not counts:
         how = "exact gradients in any steps that they shared"
     if deviation := find_deviation(state):
-        degree = "not" if deviation.cause in (Cause.UNEQUAL_CHOICES, Cause.UNEQUAL_ENDS) else "not quite"
+        degree = "not" if deviation.cause in (*_GRAVE, Cause.TOOK_TURNS) else "not quite"
         return f"they all-reduced their {how}, but the model is {degree} that of one machine: {explain(deviation)}"
     offer = _offer_exact(own) if counts else _offer_rounding(own)
     if own.slices_unknown_loss:

@@ -62,10 +62,10 @@ class DiLoCo:
         allows_short = self._allows_short and not any(one.report.ignores_factor for one in plan.participants)
         chosen = cadence.choose(
             costs,
-            steps=state.steps,
+            steps=state.steps // state.sharing.cycle_length,
             fragments=weights.fragments,
             slowest=min(1.0, slowest),
-            allows_short=allows_short,
+            allows_short=allows_short and not state.sharing.has_turns,
         )
         if chosen.parts != state.cadence.parts and state.next_fragment:
             return state  # The fragments can be grouped anew only between two intervals.

@@ -1,4 +1,4 @@
-"""Measures the link, and all_reduces that into the default's changes of rounding and of mode. All machines do so together."""
+"""Measures the link, and turns that into the default's changes of rounding and of mode. All machines do so together."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ class LinkMonitor:
             return state
         costs, seconds = self._probe(own.sizes, state.delay)
         computing = max(1e-6, *(one.report.step_seconds for one in active)) / own.all_reduces
-        if choosing.can_return(self._add_codec(costs), computing):
+        if choosing.can_return(self._add_codec(costs), computing * state.sharing.cycle_length):
             return apply(state, events.LinkRecovered(), _choose(choosing.choose_first(costs), costs))
         pause = min(64 * MIN_INTERVAL, max(MIN_INTERVAL, round(seconds / _PROBING / computing / own.all_reduces)))
         return apply(state, events.ProbePostponed(step + pause))
@@ -168,7 +168,7 @@ def _count_all_reduces_left(state: RunState) -> int:
     own = state.all_reduce
     step = max(own.step, state.global_step)
     left = expect_steps_left(step, state.last_step, state.use.times.epoch_end)
-    return own.all_reduces * (left if state.round else MIN_INTERVAL)
+    return own.all_reduces * (left // state.sharing.cycle_length if state.round else MIN_INTERVAL)
 
 
 def _count_bytes(offers: Offers) -> dict[int, int]:

@@ -282,7 +282,10 @@ def _count(state: RunState, verdict: contributions.Judgment) -> RunState:
     if not contributions.have_same_inputs(offers):
         reasons.append(because(Cause.UNEQUAL_INPUTS, step))
     reduced = events.StepReduced(
-        step, max(offer.all_reduces for offer in offers.values()), contributions.find_coverage(offers)
+        step,
+        max(offer.all_reduces for offer in offers.values()),
+        contributions.find_coverage(offers),
+        max(offer.steps for offer in offers.values()),
     )
     return apply(state, *map(events.DeviationFound, reasons), *_compare_choices(state, step, offers), reduced)
 
@@ -372,4 +375,4 @@ def _waits_for_admission(status: Status, state: RunState) -> bool:
     if state.of(status.machine).state is ReplicaState.FAST_FORWARDING:
         return True
     # A spare has fast-forwarded through just one interval, and can wait for the regular round.
-    return report.is_first or report.steps > state.cadence.interval
+    return report.is_first or report.steps > state.cadence.interval * state.sharing.cycle_length

@@ -1,0 +1,92 @@
+"""What becomes of ``backward()``, clipping and the ``GradScaler`` in the steps of a cycle that have no update."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ..intercept import points
+from ..intercept.patch import Function
+from ..intercept.tensors import peek_gradient
+from ..script.gradients.tiled import parameters_of
+from ..script.rank import Rank
+from ..shared.features import Feature
+from ..step.controller import StepController
+
+
+class TurnGradients:
+    """The gradients that a rank holds between the steps of a cycle.
+
+    Args:
+        may_skip_backward: asked once for each backward pass of an idle step.
+    """
+
+    def __init__(self, rank: Rank, controller: StepController, may_skip_backward: Callable[[], bool]) -> None:
+        self._rank = rank
+        self._controller = controller
+        self._may_skip_backward = may_skip_backward
+        self._latest: list[tuple[Tensor, Tensor]] = []  # An idle step shows them, since a loop may log their norm.
+        self._sum: list[tuple[Tensor, Tensor]] = []  # Of this machine's earlier turns in the cycle.
+        self._norm: Tensor | None = None
+        self._has_bypassed_scaler = False
+
+    def install(self) -> None:
+        points.BACKWARD.set(Feature.TURNS, self._backward)
+        points.CLIP_NORM.set(Feature.TURNS, self._clip_norm)
+        points.CLIP_VALUE.set(Feature.TURNS, self._call_if_updating)
+        points.UNSCALE.set(Feature.TURNS, self._call_if_updating)
+        points.SCALER_STEP.set(Feature.TURNS, self._step_scaler)
+        points.SCALER_UPDATE.set(Feature.TURNS, self._update_scale)
+
+    def begin_computing(self) -> None:
+        """Free the memory that the step needs."""
+        self._latest = []
+        if (turn := self._controller.orders.turn) is None or not turn.earlier:
+            self._sum = []
+
+    def _backward(self, proceed: Function, /, *args: Any, **kwargs: Any) -> None:
+        controller = self._controller
+        if controller.work.is_idle and self._may_skip_backward():
+            self._rank.skip_backward()
+            for p, gradient in self._latest:
+                if p.grad is None and p.requires_grad:
+                    p.grad = gradient
+            return
+        is_own_turn = controller.orders.turn is not None and not controller.work.is_idle
+        while is_own_turn and self._sum:
+            p, gradient = self._sum.pop()
+            p.grad = gradient if p.grad is None else p.grad.add_(gradient)
+        self._latest = []
+        proceed(*args, **kwargs)
+        if controller.orders.expects_turns:
+            self._latest = self._list_gradients()
+        if is_own_turn and controller.all_reduce.skips_update:
+            self._sum = [(p, gradient.clone()) for p, gradient in self._latest]
+
+    def _list_gradients(self) -> list[tuple[Tensor, Tensor]]:
+        """A read of ``grad`` would end the sum of a loop that accumulates."""
+        found = ((p, peek_gradient(p)) for p in parameters_of(self._rank.optimizers))
+        return [(p, gradient) for p, gradient in found if gradient is not None]
+
+    def _call_if_updating(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
+        return None if self._controller.all_reduce.skips_update else proceed(*args, **kwargs)
+
+    def _clip_norm(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
+        if self._controller.all_reduce.skips_update:
+            return torch.zeros(()) if self._norm is None else self._norm.clone()
+        self._norm = proceed(*args, **kwargs)
+        return self._norm
+
+    def _step_scaler(self, proceed: Function, scaler: Any, /, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        self._has_bypassed_scaler = self._controller.all_reduce.skips_update
+        if self._has_bypassed_scaler:
+            return optimizer.step(*args, **kwargs)
+        return proceed(scaler, optimizer, *args, **kwargs)
+
+    def _update_scale(self, proceed: Function, /, *args: Any, **kwargs: Any) -> None:
+        """A scaler refuses this unless it has checked some gradients."""
+        if not self._has_bypassed_scaler:
+            proceed(*args, **kwargs)

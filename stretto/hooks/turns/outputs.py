@@ -1,0 +1,175 @@
+"""Keeps what the model returns in this machine's turn, and returns it again in the idle steps that follow."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, Final
+from weakref import WeakKeyDictionary, WeakSet, ref
+
+import torch
+from torch import Tensor, nn
+
+from ..calls.call import Call
+from ..calls.trees import list_tensors, outline
+from ..data.random_streams import RandomStreams
+from ..intercept import points
+from ..shared.counters import read_counters
+from ..shared.torch_internals import NormBase
+from .generators import GeneratorStates
+from .kept import Kept
+
+_SAMPLED: Final = 61
+"""So many elements of each input are compared."""
+_MOST_WITHOUT_GRADIENTS: Final = 8
+"""More such calls for one batch are an evaluation."""
+_WATCHED_CALLS: Final = 2
+
+
+@dataclass
+class _Result:
+    """What a call has returned for inputs with these ``samples``, and how it has left the generators."""
+
+    samples: list[Tensor]
+    outputs: Kept
+    generators: GeneratorStates
+    needs_graph: bool = False
+
+
+class TurnOutputs:
+    """The outermost calls of modules in the latest step that was computed.
+
+    Attributes:
+        has_other_inputs: whether a call of this idle step has got other values than it has in that step.
+    """
+
+    def __init__(self, streams: RandomStreams) -> None:
+        self._streams = streams
+        self._results: dict[object, list[_Result]] = {}
+        self._unused: dict[object, deque[_Result]] = {}
+        self._calls_without_gradients = 0
+        self._script_writes = False
+        self._watched = WeakKeyDictionary[nn.Module, int]()
+        self._counting = WeakSet[nn.Module]()
+        self._has_repeated = False
+        self._is_inspected = False
+        self.has_other_inputs = False
+
+    def forget(self) -> None:
+        self._script_writes |= not all(one.outputs.is_intact for found in self._results.values() for one in found)
+        self._results = {}
+        self.begin_idle_step()
+
+    def begin_idle_step(self) -> None:
+        self._unused = {key: deque(found) for key, found in self._results.items()}
+        self.has_other_inputs = False
+        self._has_repeated = self._is_inspected = False
+
+    def on_batch(self) -> None:
+        self._calls_without_gradients = 0
+
+    def pop_may_skip_backward(self) -> bool:
+        """Return whether the loss comes from repeated outputs, and the script wants no gradient of an input."""
+        may_skip = self._has_repeated and not self._is_inspected
+        self._is_inspected = False
+        return may_skip
+
+    def record(self, module: nn.Module, call: Call) -> Any:
+        """Make the call, and keep its result."""
+        self._calls_without_gradients += not call.has_gradients
+        is_one_of_many = not call.has_gradients and self._calls_without_gradients > _MOST_WITHOUT_GRADIENTS
+        if is_one_of_many or _is_evaluation(module, call) or _wants_input_gradient(call):
+            return call.make()
+        key = _identify(module, call)
+        samples = _sample_inputs(call)
+        with self._watching_counters(module):
+            outputs = call.make()
+        result = _Result(samples, Kept(outputs, is_known_to_write=self._script_writes), GeneratorStates(self._streams))
+        _watch_graph(outputs, ref(result))
+        self._results.setdefault(key, []).append(result)
+        return outputs
+
+    def repeat(self, module: nn.Module, call: Call) -> Any:
+        """Return the result of the same call in the last turn. Without one, make the call."""
+        self._is_inspected |= _wants_input_gradient(call)
+        found = self._unused.get(_identify(module, call))
+        if found and self._fits(result := found.popleft(), call) and module not in self._counting:
+            self._has_repeated |= call.has_gradients
+            result.generators.restore()
+            return result.outputs.repeat()
+        with keeping_statistics(module):
+            return call.make()
+
+    def _fits(self, result: _Result, call: Call) -> bool:
+        if result.needs_graph or not result.outputs.is_intact:
+            return False
+        self.has_other_inputs |= not all(map(torch.equal, result.samples, _sample_inputs(call)))
+        return not self.has_other_inputs
+
+    @contextmanager
+    def _watching_counters(self, module: nn.Module) -> Iterator[None]:
+        """A model that counts its calls, as for a warm-up, must get all of them."""
+        self._watched[module] = calls = self._watched.get(module, 0) + 1
+        before = [*map(read_counters, module.modules())] if calls <= _WATCHED_CALLS else []
+        yield
+        for counters, one in zip(before, module.modules(), strict=False):
+            if any(counters.get(name) == count - 1 for name, count in read_counters(one).items()):
+                self._counting.add(module)
+
+
+@contextmanager
+def keeping_statistics(module: nn.Module) -> Iterator[None]:
+    """Inside, batch norm does not count the batch, which it has seen before or which is another machine's."""
+    norms = [one for one in module.modules() if isinstance(one, NormBase) and one.training and one.track_running_stats]
+    for norm in norms:
+        norm.track_running_stats = False
+    try:
+        yield
+    finally:
+        for norm in norms:
+            norm.track_running_stats = True
+
+
+def _is_evaluation(module: nn.Module, call: Call) -> bool:
+    """A frozen encoder or teacher is a part of the step."""
+    return not (call.has_gradients or module.training) and any(p.requires_grad for p in nn.Module.parameters(module))
+
+
+def _wants_input_gradient(call: Call) -> bool:
+    return any(x.requires_grad and x.is_leaf and not isinstance(x, nn.Parameter) for x in call.other_tensors)
+
+
+def _watch_graph(outputs: Any, find_result: ref[_Result]) -> None:
+    """Notice if ``autograd.grad()`` goes through these outputs, as for a gradient penalty."""
+
+    def on_gradient(_: Tensor) -> None:
+        if not points.BACKWARD.is_running and (result := find_result()) is not None:
+            result.needs_graph = True
+
+    for x in list_tensors(outputs):
+        if x.grad_fn is not None:
+            x.register_hook(on_gradient)
+
+
+def _identify(module: nn.Module, call: Call) -> object:
+    return id(module), module.training, call.has_gradients, outline(_describe, call.arguments)
+
+
+def _describe(x: Any) -> object:
+    """Numbers are left out, since they may follow a schedule."""
+    if isinstance(x, Tensor):
+        return None if x.is_nested else x.shape, x.dtype, x.device, x.requires_grad
+    return x if isinstance(x, (bool, str)) else type(x)
+
+
+def _sample_inputs(call: Call) -> list[Tensor]:
+    """What depends on the weights is left out, since the update has changed them."""
+    return [
+        _sample(x) for x in call.other_tensors if x.layout is torch.strided and not (x.requires_grad or x.is_nested)
+    ]
+
+
+def _sample(x: Tensor) -> Tensor:
+    return x.reshape(-1)[:: x.numel() // _SAMPLED | 1].nan_to_num()

@@ -1,0 +1,106 @@
+"""Gives the machines that are ready their work after a round: fractions of each step, or turns."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+
+from msgspec.structs import replace
+
+from stretto.hooks.shared.assignments import Assignment, assignment_at
+from stretto.hooks.shared.cycles import LEAD
+from stretto.hooks.shared.recipes import SLICES, TURNS
+from stretto.joined.protocol.divisions.balancing import Balancer, update_speeds
+from stretto.joined.protocol.divisions.dealing import Dealer
+from stretto.joined.protocol.divisions.turn_choice import complete_times, may_accumulate, pad_times
+from stretto.joined.protocol.run_state import RunConfig, RunState
+from stretto.joined.protocol.sharing import Sharing
+from stretto.joined.protocol.status import Participant, Report
+
+
+@dataclasses.dataclass(frozen=True)
+class Assigner:
+    """The assignment of one round. The ``active`` ones of the ``ready`` scripts have trained up to it."""
+
+    config: RunConfig
+    state: RunState
+    ready: Sequence[Participant]
+    active: set[int]
+    is_synchronous: bool
+
+    def assign(self, global_step: int, delay: int) -> Sharing:
+        """Balance the work. A new assignment begins beyond all steps that scripts make or load before they get it."""
+        sharing = self.state.sharing
+        sharing = replace(sharing, speeds=update_speeds(sharing.speeds, self.ready, global_step))
+        speeds = {machine: speed for machine, (speed, _) in sharing.speeds.items()}
+        newest = sharing.assignments[-1]
+        if self.state.use.takes_turns:
+            wanted = Assignment.of_turns(newest.start, self._deal_turns(speeds))
+        else:
+            wanted = Assignment(newest.start, self._balance(speeds), self.state.use.needs_timing)
+        if wanted == newest:
+            return sharing
+        earliest = global_step + 1 + delay + self._count_lead(wanted)
+        start = assignment_at(sharing.assignments, earliest).round_up(earliest)
+        earlier = (assignment for assignment in sharing.assignments if assignment.start < start)
+        return replace(
+            sharing,
+            assignments=(*earlier, dataclasses.replace(wanted, start=start)),
+            turns_since=sharing.turns_since or (start if wanted.turns else None),
+        )
+
+    def _balance(self, speeds: Mapping[int, float]) -> tuple[float, ...]:
+        config = self.config
+        use = self.state.use
+        data = self.ready[0].report.data
+        machines = [one.machine for one in self.ready]
+        if use.chosen is not None and use.chosen in machines:
+            return Assignment.to_one(use.chosen, config.machines).fractions
+        micro_batches = data.recipe.micro_batches
+        if data.division == TURNS:  # Without turns, a second machine is of use only to be timed.
+            micro_batches = len(machines) if use.needs_timing else 1
+        balancer = Balancer(
+            micro_batches=micro_batches,
+            slices=data.recipe.slices if data.division == SLICES else 1,
+            machines=config.machines,
+            is_synchronous=self.is_synchronous,
+            kept=self._find_needed_leader(),
+        )
+        if config.has_given_shares:
+            return balancer.by_shares({machine: config.share_of(machine) for machine in machines})
+        return balancer.by_speeds(machines, speeds, self.state.sharing.assignments[-1].fractions)
+
+    def _deal_turns(self, speeds: Mapping[int, float]) -> tuple[int, ...]:
+        config = self.config
+        machines = [one.machine for one in self.ready]
+        if config.has_given_shares:
+            seconds = {machine: 1 / config.share_of(machine) for machine in machines}
+        else:
+            seconds = pad_times(complete_times({machine: 1 / speed for machine, speed in speeds.items()}, machines))
+        accumulates = all(may_accumulate(self.state, one.report) for one in self.ready)
+        dealer = Dealer(seconds, config.machines, accumulates, self._find_needed_leader())
+        return dealer.deal(self.state.sharing.assignments[-1].turns)
+
+    def _find_needed_leader(self) -> int | None:
+        """Return the leader of a plain loop if another script has replayed more. A false past may show only later."""
+        state = self.state
+        since = state.of(state.leader).admitted_at
+        others = [state.of(one.machine) for one in self.ready if one.machine != state.leader]
+        has_later = any(other.is_behind or other.admitted_at > since for other in others)
+        return state.leader if state.sharing.has_own_loop and has_later else None
+
+    def _count_lead(self, wanted: Assignment) -> int:
+        """Return the steps whose batches the loaders may have cut or chosen already."""
+        use = self.state.use
+        has_turns = self.state.sharing.has_turns
+        if use.is_undivided and (wanted.is_whole or use.chosen is not None):
+            return 0
+        stays_whole = has_turns and (bool(wanted.turns) or len(wanted.workers) == 1)
+        cutting = [one for one in self.ready if not (stays_whole and one.machine in self.active)]
+        least = LEAD if self.state.round and (has_turns or wanted.turns) else 0
+        return max([least, *(_count_read_ahead(one.report) for one in cutting)])
+
+
+def _count_read_ahead(report: Report) -> int:
+    # A loader that reads ahead may reach one step further than it has so far.
+    return report.data.read_ahead + bool(report.data.read_ahead)

@@ -1,0 +1,63 @@
+"""Chooses how many turns each machine has in a cycle, by the machines' speeds."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+_MOST_TURNS: Final = 4
+_LONGEST_CYCLE: Final = 8
+"""Each turn makes the batch of an update larger. So only further machines make a cycle longer than this."""
+_GAIN: Final = 1.1
+"""Other turns must be this many times as fast. Smaller gains may be noise."""
+NOISE_SECONDS: Final = 0.02
+"""Added to each measured time, so that very short steps count as equal."""
+
+
+@dataclass(frozen=True)
+class Dealer:
+    """The choice of turns among the machines whose steps take these ``seconds``.
+
+    Attributes:
+        machines: the number of places in an assignment.
+        may_accumulate: whether a machine can add up the gradients of several turns.
+        kept: a machine that gets a turn, however slow it is.
+    """
+
+    seconds: Mapping[int, float]
+    machines: int
+    may_accumulate: bool
+    kept: int | None = None
+
+    def deal(self, present: tuple[int, ...] = ()) -> tuple[int, ...]:
+        """Return the turns of each machine. The ``present`` ones stay, unless others are clearly better.
+
+        >>> [Dealer({0: 1.0, 1: slow}, 2, may_accumulate=True).deal() for slow in (1.1, 2.1, 20.0)]
+        [(1, 1), (2, 1), (1, 0)]
+        """
+        best = tuple(int(machine in self.seconds) for machine in range(self.machines))
+        holders = {machine for machine, count in enumerate(present) if count}
+        is_possible = holders and holders <= self.seconds.keys() and (self.may_accumulate or max(present) == 1)
+        if is_possible and self.kept in (None, *holders) and self.time_step(present) < self.time_step(best):
+            best = present
+        for other in self._list_candidates():
+            if self.time_step(best) > _GAIN * self.time_step(other):
+                best = other
+        return best
+
+    def time_step(self, turns: tuple[int, ...]) -> float:
+        """Return the seconds of computing for each step of a cycle."""
+        return max(count * self.seconds[machine] for machine, count in enumerate(turns) if count) / sum(turns)
+
+    def _list_candidates(self) -> list[tuple[int, ...]]:
+        """Add one turn after the other, each for the machine that would finish it first."""
+        counts = range(1, 1 + (_MOST_TURNS if self.may_accumulate else 1))
+        ends = sorted((count * own, machine, count) for machine, own in self.seconds.items() for count in counts)
+        turns = [int(machine == self.kept and machine in self.seconds) for machine in range(self.machines)]
+        candidates = []
+        for _, machine, count in ends:
+            turns[machine] = count
+            if sum(turns) <= max(_LONGEST_CYCLE, len(self.seconds)):
+                candidates.append(tuple(turns))
+        return candidates

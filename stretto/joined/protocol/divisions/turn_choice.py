@@ -1,0 +1,85 @@
+"""Chooses, before each round, whether the machines take turns. ``trade_offs.py`` has the default's conditions."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Collection, Mapping, Sequence
+from typing import Final
+
+from stretto.hooks.shared.shortcuts import TURN_TAKING
+from stretto.joined.protocol import trade_offs
+from stretto.joined.protocol.divisions import step_times
+from stretto.joined.protocol.divisions.dealing import NOISE_SECONDS, Dealer
+from stretto.joined.protocol.run_state import RunConfig, RunState
+from stretto.joined.protocol.status import Participant, Report, Status
+from stretto.joined.protocol.sync.step_costs import StepCosts
+from stretto.joined.protocol.sync.turn_costs import TurnCosts
+
+_BACKWARD: Final = 0.5
+"""The part of a step in which gradients can travel."""
+_PATIENCE_SECONDS: Final = 10.0
+
+
+def may_accumulate(state: RunState, report: Report) -> bool:
+    """Return whether a machine can have several turns for one update. Its steps must have a single backward pass."""
+    return report.data.recipe.micro_batches == state.all_reduce.all_reduces == 1 and len(report.optimizers) <= 1
+
+
+def complete_times(measured: Mapping[int, float], machines: Collection[int]) -> dict[int, float]:
+    """Return the seconds of a step for each machine. One that was not timed is taken to be like the others."""
+    usual = statistics.median(measured.values() or [1.0])
+    return {machine: measured.get(machine, usual) for machine in machines}
+
+
+def pad_times(seconds: Mapping[int, float]) -> dict[int, float]:
+    return {machine: own + NOISE_SECONDS for machine, own in seconds.items()}
+
+
+class TurnChoice:
+    """The choice of one round, to which the ``active`` scripts have come."""
+
+    def __init__(self, config: RunConfig, statuses: Sequence[Status], active: Sequence[Participant]) -> None:
+        self._config = config
+        self._machines = [s.machine for s in statuses if s.machine is not None and s.state != "failed"]
+        self._active = active
+        self._step = active[0].global_step
+
+    @property
+    def are_possible(self) -> bool:
+        has_obstacle = any(one.report.data.recipe.turn_obstacle for one in self._active)
+        return not has_obstacle and TURN_TAKING not in self._config.disabled_shortcuts
+
+    def find_first_step(self, state: RunState, alone: float) -> int | None:
+        """Return the step after which the default may take turns; None if it never does."""
+        first = trade_offs.find_first_turn(alone, state.last_step)
+        if first is None or not self.are_possible:
+            return None
+        return max(first if state.sharing.turns_since is None else 0, state.use.avoids_turns_until)
+
+    def find_costs(self, state: RunState, step: StepCosts) -> TurnCosts:
+        report = self._active[0].report
+        seconds = complete_times(state.use.times.whole, self._machines)
+        turns = Dealer(pad_times(seconds), max(self._machines) + 1, may_accumulate(state, report)).deal()
+        timed_with = step.alone if state.sharing.has_turns else step.computing
+        passes = max(report.data.recipe.micro_batches, step.all_reduces)
+        return TurnCosts(
+            step=step,
+            length=sum(turns),
+            computing=max(turns[machine] * own for machine, own in seconds.items()),
+            hidden=_BACKWARD * max(0.0, step.alone - timed_with * bool(state.all_reduce.timings)) / passes,
+            steps_per_epoch=report.data.steps_per_epoch,
+        )
+
+    def propose(self, state: RunState, step: StepCosts, otherwise: float) -> TurnCosts | None:
+        """Return the costs of turns if the default should now prefer them to steps of so many seconds."""
+        first = self.find_first_step(state, step.alone) if step.alone else None
+        if first is None or self._step < first:
+            return None
+        costs = self.find_costs(state, step)
+        return costs if trade_offs.prefers_turns(otherwise, costs.seconds, step.steps_left) else None
+
+    def have_failed(self, state: RunState) -> bool:
+        """Return whether the default ends its turns: they are impossible, or have been no clear gain for a while."""
+        times = state.use.times
+        are_slow = len(times.shared) == step_times.WINDOWS and times.in_vain >= _PATIENCE_SECONDS
+        return are_slow or not self.are_possible

@@ -1,0 +1,29 @@
+"""Says when and why the machines take turns, and what that changes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from stretto.joined.protocol.divisions import TURNS_CAVEAT
+from stretto.joined.protocol.reporting.spares import spell_seconds
+from stretto.joined.protocol.run_state import RunConfig, RunState
+from stretto.joined.protocol.status import Participant
+
+
+def describe_turns(state: RunState, config: RunConfig) -> str:
+    """Return the line for turns that begin with the newest assignment."""
+    line = f"from step {state.sharing.assignments[-1].start:,} on, the machines take turns at whole batches"
+    if not config.may_train_alone:
+        return f"{line}. {TURNS_CAVEAT}"
+    comparison = state.use.comparison
+    before = spell_seconds(comparison.alone * state.use.before_turns)
+    return (
+        f"{line}, so a step may take {spell_seconds(comparison.shared)} instead of {before}. {TURNS_CAVEAT}; "
+        "--divide steps keeps the model"
+    )
+
+
+def describe_end_of_turns(state: RunState, participants: Sequence[Participant]) -> str:
+    obstacles = (one.report.data.recipe.turn_obstacle for one in participants)
+    reason = next(filter(None, obstacles), "those save too little time")
+    return f"after step {state.global_step:,}, the machines stop taking turns, since {reason}"
