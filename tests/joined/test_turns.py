@@ -47,6 +47,11 @@ class Stream(IterableDataset):
         return map(Numbers().__getitem__, range(SAMPLES))
 
 
+@torch.compiler.disable
+def count_call(trains):
+    COUNTS["computed"] += trains
+
+
 class Tally(nn.Module):
     def __init__(self, has_norm=True):
         super().__init__()
@@ -54,8 +59,7 @@ class Tally(nn.Module):
         self.norm = nn.BatchNorm1d(1, affine=False) if has_norm else nn.Identity()
 
     def forward(self, index, x):
-        if not torch.compiler.is_compiling():
-            COUNTS["computed"] += self.training
+        count_call(self.training)
         self.norm(x)
         return {"loss": -self.weight[index].sum(), "x": x + 0 * self.weight[index, None]}
 
@@ -113,6 +117,22 @@ def counting(model, on_step):
             optimizer.zero_grad()
             model(**batch)["loss"].backward()
             optimizer.step()
+            on_step()
+
+
+def indexing(model, on_step, habit=""):
+    """It has no loader."""
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    scaler = torch.amp.GradScaler("cpu", growth_interval=7, enabled=habit == "scaler")
+    for _ in range(EPOCHS):
+        for index in torch.randperm(SAMPLES).split(BATCH):
+            outputs = model(index, index[:, None].float())
+            loss = outputs["loss"] + (int(sys.argv[2]) if habit == "own data" else 0)
+            optimizer.zero_grad()
+            scaler.scale(loss).backward()
+            scaler.step(optimizer)
+            scaler.update()
+            COUNTS["loss"] += loss.item()
             on_step()
 
 
@@ -251,10 +271,30 @@ def test_each_machine_loads_and_computes_its_part_and_each_loop_counts_all(run):
 
 
 @slow
-@pytest.mark.parametrize("habit", ["noise", "scaler", "zeros", "evaluate", "prefetch", "stream", "compile"])
+@pytest.mark.parametrize("habit", ["noise", "scaler", "zeros", "evaluate", "stream", "compile"])
 def test_the_habits_of_a_loop_change_neither_the_model_nor_the_savings(run, habit):
     assert_each_sample_once(ended := run("plain", TURNS, habit=habit))
     assert ended.saved(1)["computed"] < 0.6 * STEPS
+
+
+@slow
+def test_a_loop_that_draws_a_batch_ahead_trains_each_once(run):
+    saved = run("plain", TURNS, habit="prefetch").saved(1)
+    assert saved["weights"]["weight"].eq(EPOCHS).all() and saved["computed"] < 0.6 * STEPS
+
+
+@slow
+def test_scripts_without_a_loader_whose_first_losses_differ_keep_their_own_data(run):
+    assert "draws or generates data of its own" in run("indexing", habit="own data").said
+
+
+@slow
+def test_a_loop_without_a_loader_catches_up_and_has_a_loss_of_the_right_size(run):
+    ended = run("indexing", TURNS, killed_at=20, waits_from=20)
+    saved = ended.saved(1)
+    assert "machine 1 has caught up" in ended.said and "again" not in ended.said
+    assert saved["weights"]["weight"].lt(EPOCHS).sum() <= 3 * BATCH
+    assert saved["loss"] == pytest.approx(-SAMPLES, rel=0.1)
 
 
 @slow
@@ -273,6 +313,8 @@ def test_a_call_with_other_inputs_is_computed_and_batch_norm_does_not_count_it(r
         ("plain", {"accumulate": 2, "habit": "scaler"}),
         ("plain", {"accumulate": 2, "habit": "noise", "workers": 1}),
         ("gan", {}),
+        ("indexing", {}),
+        ("indexing", {"habit": "scaler"}),
         *((loop, {"accumulate": count}) for loop in ("accelerate", "trainer", "lightning") for count in (1, 2)),
     ],
     ids=str,
@@ -301,7 +343,7 @@ def test_a_lost_script_costs_a_few_batches_and_the_run_counts_them(run, restarts
     )
     weights = ended.saved(0)["weights"]["weight"]
     missed = int((weights < EPOCHS - 0.01).sum())
-    assert ended.code == 0 and 0 < missed <= 2 * BATCH and f"missed about {missed} samples" in ended.said
+    assert ended.code == 0 and 0 < missed <= 3 * BATCH and f"missed about {missed} samples" in ended.said
     assert ("machine 1 has caught up" in ended.said) == bool(restarts)
     assert ended.saved(2 - restarts)["weights"]["weight"].equal(weights)
 

@@ -140,8 +140,10 @@ class RandomStreams:
     def keeps_all(self) -> bool:
         """Whether all generators stay the script's own, whoever draws from them."""
         training = self._training
-        if training is None or training.has_taken_turns:
+        if training is None:
             return False
+        if training.draws_batches or training.has_taken_turns:
+            return training.draws_batches
         return training.runs_whole_loop or (training.is_undivided and self.may_keep_orders)
 
     @property

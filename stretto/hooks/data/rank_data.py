@@ -161,7 +161,9 @@ class RankData:
 
     def before_sync(self) -> None:
         """Call it before :meth:`describe`. At the first sync point, the recipe is complete."""
-        self.controller.training.end_first_steps(self._whole_recipe, has_told_length=self.has_divided_loader)
+        self.controller.training.end_first_steps(
+            self._whole_recipe, has_told_length=self.has_divided_loader, lacks_loader=self.lacks_loader
+        )
 
     def on_sync(self, order: DataOrder | None, shortfall: Shortfall | None = None) -> None:
         """Note that the machines have compared their data, and follow what the run says about this shard."""
@@ -214,6 +216,12 @@ class RankData:
     @property
     def _whole_recipe(self) -> Recipe:
         return replace(self.recipe, turn_obstacle=self.find_turn_obstacle())
+
+    @property
+    def lacks_loader(self) -> bool:
+        """Whether the script's own loop has made all steps so far without a ``DataLoader``."""
+        training = self.controller.training
+        return self._progress.leading is None and not (training.recipe.framework or training.is_run_by_trainer)
 
     @property
     def progress(self) -> DataProgress:

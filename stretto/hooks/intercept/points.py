@@ -68,7 +68,7 @@ SCALER_STEP = Point(
 )
 SCALER_UPDATE = Point("torch.amp:GradScaler.update", order=[Feature.REPLAY, Feature.TURNS])
 # The rank fires these from PyTorch's hooks around optimizer.step(). DIVISION chooses the features of the next step.
-BEFORE_UPDATE = Event(order=[Feature.MICRO_BATCHES, Feature.TAKEOVER, Feature.REPLAY])
+BEFORE_UPDATE = Event(order=[Feature.TURNS, Feature.MICRO_BATCHES, Feature.TAKEOVER, Feature.REPLAY])
 STEP_END = Event(
     order=[
         Feature.LOSS_WEIGHTS,
@@ -81,7 +81,7 @@ STEP_END = Event(
 )
 AFTER_UPDATE = Event(order=[Feature.TURNS, Feature.REPLAY])
 BEFORE_FIRST_SYNC = Event(order=[Feature.MICRO_BATCHES])
-AFTER_SYNC = Event(order=[Feature.REPLAY])  # Also after an update that needed no sync point.
+AFTER_SYNC = Event(order=[Feature.REPLAY, Feature.TURNS])  # Also after an update that needed no sync point.
 EPOCH_END = Event(order=[Feature.TURNS, Feature.REPLAY])
 ZERO_GRAD = Event("torch.optim:Optimizer.zero_grad", "torch.nn:Module.zero_grad", order=[Feature.RANK])
 

@@ -412,7 +412,8 @@ class Rank:
         if self._controller.division.is_in_lockstep:
             work = self._controller.work
             if self._controller.orders.find_turns(self._controller.counter.current_step) is not None:
-                self.clock.end_turn(is_idle=work.is_idle)
+                turn = self._controller.orders.turn
+                self.clock.end_turn(is_idle=turn is not None and turn.batch is None)
             else:
                 self.clock.end_step(work.workload, is_whole=work.is_whole and self._controller.syncs.has_synced)
             self.micro_batches.end_step(work.workload)

@@ -68,6 +68,14 @@ def find_turn(assignment: Assignment, machine: int, step: int, cycle: range) -> 
     return Turn(batch, min(max(0, earlier), len(batches)), len(batches), len(cycle), step == update)
 
 
+def find_turn_in_order(assignment: Assignment, machine: int, step: int) -> Turn:
+    """Return what a machine does in a loop whose batches stay in their steps. Each cycle then ends with its update."""
+    owners = _list_owners(assignment.turns)
+    place = find_cycle(assignment, step).index(step)
+    batch = step if owners[place] == machine else None
+    return Turn(batch, owners[:place].count(machine), owners.count(machine), len(owners), place + 1 == len(owners))
+
+
 @lru_cache(16)
 def _list_owners(turns: tuple[int, ...]) -> list[int]:
     """Return the machine of each batch. Any beginning of the list is balanced, and its first machine has the most."""

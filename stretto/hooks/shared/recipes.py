@@ -13,7 +13,7 @@ BATCHES: Final = "batches"
 SLICES: Final = "slices"
 TURNS: Final = "turns"
 DEFAULT_DIVISION: Final = EPOCHS
-NO_LOADER: Final = "the batches do not all come from a DataLoader"
+NO_LOADER: Final = "the loop keeps or reorders the batches of its loader, or has a kind of loader of its own"
 
 
 @dataclass(frozen=True, kw_only=True)

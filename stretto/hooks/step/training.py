@@ -6,7 +6,7 @@ from ..settings import Settings
 from ..shared.features import Feature
 from ..shared.reasons import Cause, Reason
 from ..shared.recipes import Recipe
-from .divisions import FEATURES, RankDivision, choose_division, choose_later_division
+from .divisions import FEATURES, TAKING_TURNS, RankDivision, choose_division, choose_later_division
 
 
 class ScriptTraining:
@@ -18,6 +18,7 @@ class ScriptTraining:
         is_run_by_trainer: whether a framework runs the whole loop.
         is_alone: whether the script computes all of each step itself, and stops only for rounds.
         is_undivided: whether no step of the run was divided so far. The script then has its own random numbers.
+        draws_batches: whether the loop makes its batches itself, and may take turns. All then draw the same ones.
         has_taken_turns: whether the run has, so that each machine needs random numbers of its own.
     """
 
@@ -31,6 +32,7 @@ class ScriptTraining:
         self.is_run_by_trainer = False
         self.is_alone = settings.briefing.is_alone and settings.all_reduces
         self.is_undivided = self.is_alone and settings.briefing.is_undivided
+        self.draws_batches = False
         self.has_taken_turns = False
         self._deviation: Reason | None = None
         self._lack_of_state: Reason | None = None
@@ -70,11 +72,13 @@ class ScriptTraining:
         else:
             self._change_division(self.wanted_division, has_told_length=has_told_length)
 
-    def end_first_steps(self, shown: Recipe, *, has_told_length: bool) -> None:
+    def end_first_steps(self, shown: Recipe, *, has_told_length: bool, lacks_loader: bool = False) -> None:
         """Choose the division by all that the script has shown. Call it before the first sync point."""
         if self._division_of_run is None:
             wanted = choose_division(self._settings, shown, is_complete=True)
             self._change_division(wanted, has_told_length=has_told_length)
+            self.draws_batches = lacks_loader and self.division is TAKING_TURNS
+        self.draws_batches &= lacks_loader
 
     def _change_division(self, wanted: RankDivision, *, has_told_length: bool) -> None:
         if not has_told_length or self.division.is_in_lockstep == wanted.is_in_lockstep:

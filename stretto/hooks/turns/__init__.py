@@ -8,4 +8,6 @@
 
 So the loop sees ordinary tensors that fit each other, and its counters and schedules are its own. Only the update
 matters to the model. All else just saves time, so a call that does not fit the last turn is computed.
+
+A loop that makes its batches itself gets placeholders instead of the first two (``without_loader``).
 """

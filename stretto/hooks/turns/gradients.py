@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -18,23 +17,17 @@ from ..step.controller import StepController
 
 
 class TurnGradients:
-    """The gradients that a rank holds between the steps of a cycle.
+    """The gradients that a rank holds between the steps of a cycle."""
 
-    Args:
-        may_skip_backward: asked once for each backward pass of an idle step.
-    """
-
-    def __init__(self, rank: Rank, controller: StepController, may_skip_backward: Callable[[], bool]) -> None:
+    def __init__(self, rank: Rank, controller: StepController) -> None:
         self._rank = rank
         self._controller = controller
-        self._may_skip_backward = may_skip_backward
         self._latest: list[tuple[Tensor, Tensor]] = []  # An idle step shows them, since a loop may log their norm.
         self._sum: list[tuple[Tensor, Tensor]] = []  # Of this machine's earlier turns in the cycle.
         self._norm: Tensor | None = None
         self._has_bypassed_scaler = False
 
     def install(self) -> None:
-        points.BACKWARD.set(Feature.TURNS, self._backward)
         points.CLIP_NORM.set(Feature.TURNS, self._clip_norm)
         points.CLIP_VALUE.set(Feature.TURNS, self._call_if_updating)
         points.UNSCALE.set(Feature.TURNS, self._call_if_updating)
@@ -47,24 +40,34 @@ class TurnGradients:
         if (turn := self._controller.orders.turn) is None or not turn.earlier:
             self._sum = []
 
-    def _backward(self, proceed: Function, /, *args: Any, **kwargs: Any) -> None:
-        controller = self._controller
-        if controller.work.is_idle and self._may_skip_backward():
-            self._rank.skip_backward()
-            for p, gradient in self._latest:
-                if p.grad is None and p.requires_grad:
-                    p.grad = gradient
+    def skip(self) -> None:
+        """Leave out the backward pass of another machine's batch."""
+        self._rank.skip_backward()
+        if not self._controller.work.is_idle:
+            self._add_sum()
             return
+        if not self._latest:
+            self._latest = [(p, torch.zeros_like(p)) for p in parameters_of(self._rank.optimizers) if p.requires_grad]
+        for p, gradient in self._latest:
+            if p.grad is None and p.requires_grad:
+                p.grad = gradient
+
+    def compute(self, proceed: Function, /, *args: Any, **kwargs: Any) -> None:
+        """Make a backward pass. If the cycle's update comes later, keep the gradients from ``zero_grad()``."""
+        controller = self._controller
         is_own_turn = controller.orders.turn is not None and not controller.work.is_idle
-        while is_own_turn and self._sum:
-            p, gradient = self._sum.pop()
-            p.grad = gradient if p.grad is None else p.grad.add_(gradient)
+        if is_own_turn:
+            self._add_sum()
         self._latest = []
         proceed(*args, **kwargs)
-        if controller.orders.expects_turns:
-            self._latest = self._list_gradients()
+        self._latest = self._list_gradients()
         if is_own_turn and controller.all_reduce.skips_update:
             self._sum = [(p, gradient.clone()) for p, gradient in self._latest]
+
+    def _add_sum(self) -> None:
+        while self._sum:
+            p, gradient = self._sum.pop()
+            p.grad = gradient if p.grad is None else p.grad.add_(gradient)
 
     def _list_gradients(self) -> list[tuple[Tensor, Tensor]]:
         """A read of ``grad`` would end the sum of a loop that accumulates."""

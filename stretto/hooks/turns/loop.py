@@ -1,41 +1,22 @@
-"""The handler of turns, for plain loops and for frameworks alike. A turn lasts from a batch to the end of its step."""
+"""The handler of turns, for plain loops and for frameworks alike."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import nullcontext
-from functools import cache
-from threading import get_ident
-from typing import Any, Final
-from weakref import WeakKeyDictionary, WeakValueDictionary, proxy
+from typing import Any
 
-from torch import nn
 from torch.optim import LBFGS
 
-from ..calls.call import Call
-from ..data.passes import Pass
 from ..data.rank_data import RankData
 from ..intercept import points
 from ..intercept.patch import Function
 from ..script.rank import Rank
-from ..shared.errors import UsageError
 from ..shared.features import Feature
-from ..shared.recipes import NO_LOADER
 from ..shared.shortcuts import TURN_TAKING
-from ..shared.torch_internals import count_ranks, has_parameters, is_transforming
-from ..shared.unrecorded import unrecorded
-from .batches import TurnIterator
-from .generators import GeneratorStates
+from ..shared.torch_internals import count_ranks
 from .gradients import TurnGradients
-from .outputs import TurnOutputs, keeping_statistics
-from .rhythm import Rhythm
-
-_PATIENCE: Final = 8
-"""So many idle steps in a row may give the model other inputs."""
-_KEEPS_BATCHES: Final = "the script keeps its batches, as itertools.cycle() does"
-_OTHER_INPUTS: Final = (
-    "the model gets other inputs for the same batch, as from a generator of the script's own or from the batch before"
-)
+from .with_loader import TurnsWithLoader
+from .without_loader import TurnsWithoutLoader
 
 
 class TurnLoop:
@@ -45,141 +26,39 @@ class TurnLoop:
         self._rank = rank
         self._data = data
         self._controller = data.controller
-        self._say_once = cache(say)
-        self._is_forced = is_forced
-        self._rhythms = WeakKeyDictionary[Pass, Rhythm]()
-        self._iterators = WeakValueDictionary[Pass, TurnIterator]()
-        self._outputs = TurnOutputs(data.streams)
-        self._gradients = TurnGradients(rank, data.controller, self._outputs.pop_may_skip_backward)
-        self._is_installed = False
-        self._misfits = 0
-
-        self._step: int | None = None  # The one in progress, while the run has turns.
-        self._batches = 0
-        self._generators: list[GeneratorStates] = []  # At each batch of the latest step that was computed.
-        self._before_repeating: GeneratorStates | None = None
+        gradients = TurnGradients(rank, data.controller)
+        self._with_loader = TurnsWithLoader(data, gradients, say, is_forced=is_forced)
+        self._without_loader = TurnsWithoutLoader(rank, data, gradients, say)
 
     def install(self) -> None:
         """Set the handlers that watch the loop. The others wait until the run has turns."""
-        self._data.loading.wrap = self._wrap
+        self._data.loading.wrap = self._with_loader.wrap
         self._data.find_turn_obstacle = self._find_obstacle
-        points.BATCH.set(Feature.TURNS, self._on_batch)
+        points.BATCH.set(Feature.TURNS, self._with_loader.on_batch)
+        points.BACKWARD.set(Feature.TURNS, self._backward)
+        points.AFTER_UPDATE.set(Feature.TURNS, lambda: self._turns.after_update())  # noqa: PLW0108  (it may change)
+        points.AFTER_SYNC.set(Feature.TURNS, self._after_sync)
 
-    def _install_rest(self) -> None:
-        self._is_installed = True
-        self._gradients.install()
-        points.MODULE_CALL.set(Feature.TURNS, self._on_module)
-        points.AFTER_UPDATE.set(Feature.TURNS, self._after_update)
-        points.EPOCH_END.set(Feature.TURNS, self._end_step)
+    @property
+    def _turns(self) -> TurnsWithLoader | TurnsWithoutLoader:
+        return self._without_loader if self._data.lacks_loader else self._with_loader
 
-    def _wrap(self, current: Pass, iterator: Any) -> Any:
-        if not (current.divided and self._controller.division.is_in_lockstep):
-            return iterator
-        rhythm = self._rhythms[current] = Rhythm(proxy(current))
-        wrapper = self._iterators[current] = TurnIterator(self._data, current, rhythm, iterator)
-        return wrapper
+    def _backward(self, proceed: Function, /, *args: Any, **kwargs: Any) -> None:
+        self._turns.backward(proceed, *args, **kwargs)
 
-    # Whether the loop can take turns
+    def _after_sync(self) -> None:
+        if self._data.lacks_loader and self._controller.training.draws_batches:
+            self._without_loader.begin_step()
 
     def _find_obstacle(self) -> str:
-        progress = self._data.progress
-        if (current := progress.leading) is None or current not in self._rhythms or progress.has_other_data:
-            return NO_LOADER
-        rhythm = self._rhythms[current]
-        draws_anew = progress.epoch + 1 >= progress.steps > 1 and not current.drew_last
-        lacks_batch = current.last_step < progress.steps and not current.drew_last
+        """Return why this script cannot take turns, as a clause; nothing if it can."""
+        is_settled = self._controller.syncs.has_synced and not self._controller.training.draws_batches
         obstacles = {
             "the script has failed while it took turns": TURN_TAKING in self._data.shortcuts.disabled,
             "the script has several ranks on a machine": count_ranks() > 1,
             "the optimizer's gradients cannot be reached": self._controller.all_reduce.hides_gradients,
             "the model generates its own data": self._controller.training.recipe.generates,
             "L-BFGS decides by the value of the loss": any(isinstance(x, LBFGS) for x in self._rank.optimizers),
-            "another thread draws the batches": current.thread != progress.stepping_thread,
-            "a step draws from several loaders": sum(map(self._feeds_each_step, self._rhythms)) > 1,
-            "the loop begins a pass over its loader for each step": draws_anew,
-            "the steps do not each draw as many batches": lacks_batch or not rhythm.is_regular,
-            _KEEPS_BATCHES: rhythm.are_batches_kept,
-            _OTHER_INPUTS: self._misfits >= _PATIENCE and not self._is_forced,
+            "the loop has no DataLoader, and the run shares its steps": self._data.lacks_loader and is_settled,
         }
-        return next(filter(obstacles.get, obstacles), "")
-
-    def _feeds_each_step(self, current: Pass) -> bool:
-        is_recent = current.last_step == self._data.progress.steps and not current.finished
-        return is_recent and current.streak > 1 and current.drew_with_gradients
-
-    # A step
-
-    def _on_batch(self, current: Pass, batch: object) -> None:
-        if (iterator := self._iterators.get(current)) is None:
-            return
-        rhythm = self._rhythms[current]
-        rhythm.watch(batch)
-        if current is not self._data.progress.leading or get_ident() != self._data.progress.stepping_thread:
-            return
-        if iterator.has_repeated and rhythm.are_batches_kept:
-            raise UsageError(
-                f"{_KEEPS_BATCHES}, but turns repeat some and leave out others; loop over the loader again"
-            )
-        if self._step != (step := self._controller.counter.global_step + 1):
-            self._begin_step(step, iterator)
-        if self._step is None:
-            return
-        self._outputs.on_batch()
-        if self._before_repeating is None:
-            self._generators.append(GeneratorStates(self._data.streams))
-        elif self._batches < len(self._generators):
-            self._generators[self._batches].restore()
-        self._batches += 1
-
-    def _begin_step(self, step: int, iterator: TurnIterator) -> None:
-        self._end_step()
-        orders = self._controller.orders
-        if orders.find_turns(step) is None:
-            self._forget_last_turn()
-            return
-        if not self._is_installed:
-            self._install_rest()
-        self._data.shortcuts.begin(TURN_TAKING)
-        orders.set_turn(iterator.find_turn(step))
-        self._step = step
-        self._batches = 0
-        if self._controller.work.is_idle and self._generators:
-            self._before_repeating = GeneratorStates(self._data.streams)
-            self._outputs.begin_idle_step()
-        else:
-            self._forget_last_turn()
-
-    def _forget_last_turn(self) -> None:
-        if self._is_installed:
-            self._generators = []
-            self._outputs.forget()
-            self._gradients.begin_computing()
-
-    def _on_module(self, proceed: Function, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
-        if self._step is None or points.BACKWARD.is_running or is_transforming() or not has_parameters(module):
-            return proceed(module, *args, **kwargs)
-        turn = self._controller.orders.turn
-        with unrecorded:
-            call = Call(proceed, args, kwargs, module)
-            if self._before_repeating is not None:
-                return self._outputs.repeat(module, call)
-            with keeping_statistics(module) if turn is not None and turn.batch is None else nullcontext():
-                return self._outputs.record(module, call)
-
-    def _after_update(self) -> None:
-        if self._controller.counter.is_step_complete:
-            self._end_step()
-
-    def _end_step(self) -> None:
-        self._step = None
-        self._controller.orders.set_turn(None)
-        if self._before_repeating is None:
-            return
-        self._before_repeating.restore()
-        self._before_repeating = None
-        self._misfits = self._misfits + 1 if self._outputs.has_other_inputs else 0
-        if self._misfits == _PATIENCE and self._is_forced:
-            self._say_once(
-                f"Turns save little time, because {_OTHER_INPUTS}. If the model carries a state from batch to batch, "
-                "they also break its sequences; leave --divide turns out"
-            )
+        return next(filter(obstacles.get, obstacles), "") or self._turns.find_obstacle()

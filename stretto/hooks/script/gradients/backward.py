@@ -19,6 +19,8 @@ class BackwardPasses:
         self._loss: Tensor | None = None
         self._unscaled: object = None
         self._since_step = 0
+        self.latest_passes = 0
+        """Those that have led to the latest step."""
         self._steps = Counter[int]()
         """How many steps have followed each number of backward passes."""
 
@@ -50,6 +52,7 @@ class BackwardPasses:
 
     def count_step(self) -> None:
         self._steps[self._since_step] += 1
+        self.latest_passes = self._since_step
         self._since_step = 0
 
     @property

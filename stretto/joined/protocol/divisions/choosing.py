@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
+from typing import Final
 
 from stretto.errors import Disagreement, UsageError
 from stretto.hooks.shared.division_choice import Choice, choose
@@ -11,6 +13,8 @@ from stretto.hooks.shared.recipes import EPOCHS, TURNS
 from stretto.joined.protocol import data_checks, trade_offs
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.status import Participant
+
+_ROUNDING: Final = 1e-6
 
 
 def settle_division(config: RunConfig, participants: Sequence[Participant]) -> Choice:
@@ -60,7 +64,17 @@ def _find_obstacle(participants: Sequence[Participant], machines: int) -> Cause 
         return None
     if any(one.report.hides_gradients for one in participants):
         return Cause.HIDDEN_GRADIENTS
-    return Cause.OWN_DATA if data_checks.have_generated_data(participants) else None
+    has_own_data = data_checks.have_generated_data(participants) or _draw_other_batches(participants)
+    return Cause.OWN_DATA if has_own_data else None
+
+
+def _draw_other_batches(participants: Sequence[Participant]) -> bool:
+    """Without a loader, no samples were compared. But all machines have computed the first steps."""
+    data = participants[0].report.data
+    losses = [one.report.loss or 0.0 for one in participants]
+    return (
+        data.division == TURNS and not data.is_divided and not math.isclose(min(losses), max(losses), rel_tol=_ROUNDING)
+    )
 
 
 def _resumes_divided_epochs(one: Participant) -> bool:
