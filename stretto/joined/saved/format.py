@@ -107,6 +107,7 @@ class SavedComparison(Struct, frozen=True):
 class SavedAssignment(Struct):
     start: int
     fractions: tuple[float, ...] = field(name="parts")
+    turns: tuple[int, ...] = ()
 
 
 class SavedSharing(Struct, frozen=True):
