@@ -21,7 +21,6 @@ from torch import Tensor
 from ...messages.gradients import Gradients, Grant, Overlap, WriteGradients
 from ...messages.rounds import Order
 from ...shared.devices import SideStreams, wait_for
-from ...shared.torch_internals import count_writes
 from ..link.connection import MachineConnection
 from ..timing import WorkClock
 from .tiled import TiledGradients
@@ -107,13 +106,13 @@ class EarlySend:
         """Return whether the script has left the gradients alone meanwhile."""
         if self._weight is None:
             self._weight = self._find_weight()
-        before = _count_writes(self._tiled, order.bucket)
+        before = self._tiled.count_writes(order.bucket)
         if order.bucket == 0:
             self._kinds = self._tiled.kinds
         self._sent[order.bucket] = self._tiled.write_with_checksums(
             memory, order, self._weight, has_samples=self._has_samples
         )
-        return before == _count_writes(self._tiled, order.bucket)
+        return before == self._tiled.count_writes(order.bucket)
 
     def join(self, clock: WorkClock) -> None:
         """The backward pass has ended."""
@@ -147,8 +146,3 @@ class EarlySend:
         sent = [checksum for checksums in self._sent.values() for checksum in checksums]
         are_equal = self._kinds == final.kinds and sent == final.checksum_buckets(self._sent)
         return self._overlap if are_equal else None
-
-
-def _count_writes(tiled: TiledGradients, bucket: int) -> list[object]:
-    gradients = [p.grad for p in tiled.parameters_in(bucket)]
-    return [None if x is None else (id(x), count_writes(x)) for x in gradients]

@@ -24,6 +24,7 @@ from ...step.values import Contribution
 from ..link.connection import MachineConnection
 from ..optimizers.momentum import orthogonalizes
 from ..timing import WorkClock
+from .early_copies import EarlyCopies
 from .early_send import EarlySend
 from .overflows import Overflows
 from .tiled import TiledGradients, parameters_of
@@ -69,6 +70,7 @@ class GradientExchange:
         self._reduced: set[int] | None = None
         """The ``id`` of each parameter whose gradient was in an all-reduce; None before the first one."""
         self._early: EarlySend | None = None
+        self._copies: EarlyCopies | None = None
         self.is_sending = False
         self._seed: int | None = None
         self._pause = self._pause_left = _FIRST_PAUSE
@@ -96,13 +98,15 @@ class GradientExchange:
 
     def begin_backward(self) -> None:
         """Send early, if this pass is likely the last. Several ranks would yet average their gradients among them."""
+        self._copies = None
         if self._pause_left or self._early is not None or count_ranks() > 1:
             return
         if (contribution := self._controller.work.foresee_contribution()) is None:
             return
         grants = self._connect().grants
         if grants.summands and all(p.is_cpu for p in parameters_of(self._optimizers)):
-            return  # For a sum in memory, a thread would only take a core from the pass, and need checksums.
+            self._begin_copies(contribution)
+            return
         tiled = TiledGradients(self._optimizers, self._kernels)
         if (grant := grants.find_grant(tiled.layout)) is None and grants.has_grant(tiled.layout):
             return  # The other copies make no early offer.
@@ -125,7 +129,20 @@ class GradientExchange:
             )
             self.is_sending = True
 
+    def _begin_copies(self, contribution: Contribution) -> None:
+        if self._controller.all_reduce.is_accumulating or has_process_group():
+            return
+        grants = self._connect().grants
+        tiled = TiledGradients(self._optimizers, self._kernels)
+        if (grant := grants.find_grant(tiled.layout)) is not None and all(p.is_leaf for p in tiled.parameters):
+            weight = contribution.weight / _find_scale(self._overflows.describe())
+            self._copies = EarlyCopies(tiled, grant, grants.own_summand, weight)
+            self.is_sending = True
+
     def end_backward(self) -> None:
+        if self._copies is not None:
+            self._copies.stop()
+            self.is_sending = False
         if self._early is not None and self.is_sending:
             try:
                 self._early.join(self._clock)
@@ -146,13 +163,16 @@ class GradientExchange:
     def _write_ahead(self, tiled: TiledGradients, weight: float, *, has_samples: bool) -> dict[str, Any]:
         """Return what the offer says of gradients that are already written. With a grant, they all are."""
         begun = time.monotonic()
+        copies = self._copies
+        self._copies = None
         has_offered_early = self._early is not None and self._early.grant is None
         overlap = self._confirm_early(tiled, weight)
         grants = self._connect().grants
         if (grant := grants.find_grant(tiled.layout)) is None:
             return {"overlap": overlap if has_offered_early else None}
         if overlap is None:
-            tiled.write_granted(grants.own_summand, weight, has_samples=has_samples)
+            copied = None if copies is None else copies.confirm(tiled, grant, weight)
+            tiled.write_granted(grants.own_summand, weight, has_samples=has_samples, copied=copied)
         writing = time.monotonic() - begun + (overlap.waited if overlap else 0.0)
         return {"grant": grant, "copy_seconds": writing + self._read_seconds}
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from array import array
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from ctypes import CDLL
 from functools import cached_property, reduce
 from itertools import chain, pairwise
@@ -21,7 +21,7 @@ from ...shared.devices import wait_for
 from ...shared.parts import local_part
 from ...shared.rounding import TileCodec
 from ...shared.tiles import Precision, Tiles
-from ...shared.torch_internals import has_addresses, norm_all
+from ...shared.torch_internals import count_writes, has_addresses, norm_all
 from .compiled_bucket import CompiledBucket, is_plain
 from .layout import BucketPieces, TensorTiles, find_layout
 
@@ -83,6 +83,11 @@ class TiledGradients:
     def parameters_in(self, bucket: int) -> list[Tensor]:
         numbers = {piece.tensor for piece in self._layout.pieces[bucket].flat}
         return [self.parameters[number - 1] for number in sorted(numbers) if number]
+
+    def count_writes(self, bucket: int) -> list[object]:
+        """Return a value that changes when PyTorch replaces a gradient of this bucket, or writes to it."""
+        gradients = [p.grad for p in self.parameters_in(bucket)]
+        return [None if x is None else (id(x), count_writes(x)) for x in gradients]
 
     @cached_property
     def _norms(self) -> list[float]:
@@ -153,8 +158,17 @@ class TiledGradients:
             self._encode(raw, order, self._gather(order.bucket), weight)
         self._write_flags(raw, order, has_samples=has_samples)
 
-    def write_granted(self, memory: Tensor, weight: float, *, has_samples: bool) -> None:
-        """Write all buckets exactly. Compiled code takes the norm in the same pass."""
+    def copy_bucket(self, memory: Tensor, bucket: int, weight: float) -> float | None:
+        """Write one bucket exactly, and return the sum of its squares; None if compiled code cannot."""
+        order = WriteGradients(0, Precision(is_double=self.is_double), bucket)
+        compiled = self._compile_for(order)
+        return None if compiled is None else compiled.write_exactly(self._view_bucket(memory, order), weight)
+
+    def write_granted(
+        self, memory: Tensor, weight: float, *, has_samples: bool, copied: Mapping[int, float] | None = None
+    ) -> None:
+        """Write all buckets exactly, but those that were ``copied``. Compiled code takes the norm in the same pass."""
+        copied = copied or {}
         orders = self.exact_orders
         buckets = [bucket for order in orders if weight and (bucket := self._compile_for(order)) is not None]
         if len(buckets) < len(orders) or _share_memory([p.grad for p in self.parameters if p.grad is not None]):
@@ -162,8 +176,10 @@ class TiledGradients:
                 self.write(memory, order, weight, has_samples=has_samples)
             return
         # The first bucket is the last of a backward pass, and may still be in the cache.
-        pairs = zip(reversed(orders), reversed(buckets), strict=True)
-        squares = sum(bucket.write_exactly(self._view_bucket(memory, order), weight) for order, bucket in pairs)
+        squares = sum(copied.values())
+        for order, bucket in zip(reversed(orders), reversed(buckets), strict=True):
+            if order.bucket not in copied:
+                squares += bucket.write_exactly(self._view_bucket(memory, order), weight)
         self._write_flags(memory, orders[-1], has_samples=has_samples)
         self._written = _Written(buckets, weight, math.sqrt(squares))
 
