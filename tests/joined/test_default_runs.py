@@ -1,5 +1,6 @@
 """Without options, a plain loop shares its steps and ends anywhere. One that cannot share them still runs."""
 
+import re
 import sys
 from functools import partial
 from pathlib import Path
@@ -8,8 +9,6 @@ import pytest
 import torch
 from support import forked
 from test_joined_runs import join as join
-
-from stretto.joined.protocol.run_state import Cadence
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 ANOTHER_MODEL = "the steps were not shared, so the model differs"
@@ -22,18 +21,22 @@ def run(join):
     return partial(join, file=SCRIPTS)
 
 
-@pytest.mark.parametrize("writes_settings", [False, True])
-def test_a_script_that_fails_on_slices_gets_the_training_of_divided_epochs(run, monkeypatch, writes_settings):
-    monkeypatch.setattr("stretto.joined.protocol.sync.cadence.choose", lambda *_, **__: Cadence())
-    ended = run("fixed_batch_size", writes_settings=writes_settings)
-    assert ended.code == 0 and "failed in their first shared steps" in ended.said and ANOTHER_MODEL in ended.said
+@pytest.mark.parametrize(("writes_settings", "options"), [(False, ["--restarts=0"]), (True, [])])
+def test_a_script_that_fails_on_slices_gets_its_own_model_from_one_machine(run, monkeypatch, writes_settings, options):
+    monkeypatch.delenv("_STRETTO_KEEP_MACHINES")
+    ended = run("fixed_batch_size", *options, writes_settings=writes_settings)
+    assert ended.code == 0 and "repeats its first steps" in ended.said and "It matches" in ended.said
     assert ("start once more" in ended.said) == writes_settings and "the last training" not in ended.said
     assert list(Path().glob(".before-restart/*/first-start/last-0"))
-    weights = torch.load("0.pt")
-    Path("named").mkdir()
-    monkeypatch.chdir("named")
-    assert run("fixed_batch_size", "--divide=epochs").code == 0
-    torch.testing.assert_close(weights, torch.load("0.pt"), atol=0, rtol=0)
+    trainer = re.search(r"machine (\d) trains alone, since", ended.said)[1]
+    assert forked.ForkedPopen([sys.executable, SCRIPTS, "fixed_batch_size", "alone"]).wait() == 0
+    torch.testing.assert_close(ended.saved(trainer), ended.saved("alone"))
+
+
+def test_a_script_that_fails_on_slices_takes_turns_if_all_machines_must_train(run):
+    ended = run("fixed_batch_size")
+    assert ended.code == 0 and "the machines take turns" in ended.said
+    assert ended.has_one_model() and "missed no sample" in ended.said
 
 
 def test_a_second_start_finds_the_files_as_the_first_one_did(run, monkeypatch):
@@ -43,7 +46,7 @@ def test_a_second_start_finds_the_files_as_the_first_one_did(run, monkeypatch):
         Path(name).write_text("earlier")
     ended = run("fixed_paths")
     assert ended.code == 0 and "start again" in ended.said and "start once more" not in ended.said
-    assert Path("log").read_text().split() == [str(step) for step in range(20)]
+    assert Path("log").read_text().split() == [str(step) for step in range(40)]
     discarded = {path.name for path in Path().glob(".before-restart/*/first-start/*")}
     assert discarded == {"model.pt", "step", "rotated", "samples", "log"} and not list(Path().glob(".stretto-undo*"))
 

@@ -68,6 +68,15 @@ def wait_for_return(machine):
         time.sleep(0.5)
 
 
+@pytest.fixture
+def default(monkeypatch):
+    """One machine trains, and no turns begin, once the steps cannot be shared. The clock decides nothing."""
+    monkeypatch.delenv("_STRETTO_KEEP_MACHINES")
+    monkeypatch.setattr("stretto.joined.protocol.trade_offs.prefers_one_machine", lambda *_: False)
+    monkeypatch.setattr("stretto.joined.protocol.sync.choosing.prefers_apart", lambda *_: False)
+    monkeypatch.setattr("stretto.joined.protocol.divisions.step_times._NOISE_SECONDS", 1e3)
+
+
 def compare(join, fault, **arguments):
     words = [sys.executable, __file__, fault, "alone", *(f"{name}={value}" for name, value in arguments.items())]
     assert forked.ForkedPopen(words).wait() == 0
@@ -77,6 +86,7 @@ def compare(join, fault, **arguments):
     return ended.said
 
 
+@pytest.mark.usefixtures("default")
 @pytest.mark.parametrize(
     ("fault", "arguments", "shortcut", "kept"),
     [
@@ -91,7 +101,7 @@ def test_scripts_that_all_raise_keep_their_progress_and_get_their_own_weights(jo
     assert said.count(RETRY) == 1 and f"{RETRY} {shortcut}," in said and f"after step {kept}" in said
 
 
-@pytest.mark.usefixtures("large_model")
+@pytest.mark.usefixtures("large_model", "default")
 def test_a_large_model_continues_from_the_last_copy_of_its_weights(join):
     said = compare(join, "slice")
     assert "only checksums" in said and "after step 30" in said

@@ -39,5 +39,5 @@ class SkippedSlices:
         if has_left_loop or self._drawn > _PATIENCE * micro_batches:
             raise UsageError(
                 f"the script has skipped its first {self._drawn - 1} slices, perhaps because they are smaller than its "
-                "batch size. Let it train batches of any size, or add --divide epochs"
+                "batch size. Let it train batches of any size, or add --divide turns"
             )

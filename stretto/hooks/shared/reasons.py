@@ -17,7 +17,6 @@ class Cause(Message, Enum):
     UNKNOWN_LOSS = auto()
     INSEPARABLE_LOSS = auto()
     OWN_DATA = auto()
-    FAILED_SHARING = auto()
     DIVIDED_CHECKPOINT = auto()
     DIVIDED_LAST_RUN = auto()
     UNEQUAL_STEPS = auto()

@@ -20,7 +20,7 @@ from stretto.joined.protocol.ledger import Ledger
 from stretto.joined.protocol.machine_use import MachineUse
 from stretto.joined.protocol.replicas import ReplicaEvent, ReplicaProgress
 from stretto.joined.protocol.run_state import MIN_INTERVAL, Cadence, RunState
-from stretto.joined.protocol.sharing import AllReduceState, Sharing, Suspicion, Timing, Trial
+from stretto.joined.protocol.sharing import AllReduceState, Sharing, Suspicion, Timing
 
 KEPT_TIMINGS: Final = 15
 
@@ -63,12 +63,12 @@ class CommandsRestarted(NamedTuple):
     """All commands start again, and the next round is a first one. They repeat what the leader has decided."""
 
 
-class TrialUpdated(NamedTuple):
-    trial: Trial | None
+class DiscardLimitSet(NamedTuple):
+    step: int
 
 
 class TrainingDiscarded(NamedTuple):
-    """All commands start again with another division, and nothing of their training counts."""
+    """All commands start again, and nothing of their first steps counts."""
 
 
 class UseUpdated(NamedTuple):
@@ -249,7 +249,7 @@ _ReplicaChange: TypeAlias = (
     | ValueKept
     | OptimizerStateRestored
     | CommandsRestarted
-    | TrialUpdated
+    | DiscardLimitSet
     | TrainingDiscarded
     | UseUpdated
     | TrainerChosen
@@ -320,8 +320,8 @@ def _change_replicas(state: RunState, event: _ReplicaChange) -> RunState:
             return replace(state, values=state.values | {topic: value})
         case CommandsRestarted():
             return _begin_again(state)
-        case TrialUpdated(trial):
-            return replace(state, trial=trial)
+        case DiscardLimitSet(step):
+            return replace(state, discard_limit=step)
         case TrainingDiscarded():
             return RunState(delay=state.delay)
         case OptimizerStateRestored(number):
@@ -343,7 +343,7 @@ def _choose_trainer(state: RunState, machine: int) -> RunState:
         comparison=before.comparison,
     )
     assignments = (Assignment.to_one(machine, state.sharing.machines),) if state.round else ()
-    return replace(state, use=use, trial=None, sharing=replace(state.sharing, assignments=assignments))
+    return replace(state, use=use, discard_limit=0, sharing=replace(state.sharing, assignments=assignments))
 
 
 def _begin_again(state: RunState) -> RunState:

@@ -33,14 +33,7 @@ from stretto.joined.protocol import (
     shares,
 )
 from stretto.joined.protocol.disk import Disk, Extras, Saved
-from stretto.joined.protocol.divisions import (
-    begin_trial,
-    continue_trial,
-    division_of,
-    find_reason_for_epochs,
-    needs_probe,
-    sync_mode_of,
-)
+from stretto.joined.protocol.divisions import division_of, needs_probe, sync_mode_of
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.gathering import CutOff, gather
 from stretto.joined.protocol.layout import count_weights
@@ -212,9 +205,8 @@ class Machine:
         Raises:
             StrettoError: a command has ended before the first round.
         """
-        reason = find_reason_for_epochs(self._weights.config, self.state, statuses)
-        if reason is None and (blamed := retries.find_blamed(self._weights.config, self.state, statuses)):
-            self._retry_without(blamed)
+        if blamed := retries.find_blamed(self._weights.config, self.state, statuses):
+            self._retry_without(blamed, keeps_progress=not retries.have_failed_at_once(self.state, statuses))
             return True
         ended = [status for status in statuses if status.state in ("finished", "failed")]
         if ended and not self.state.round:
@@ -226,20 +218,18 @@ class Machine:
             self._host.discard_first_start(with_set_up=True)
             self.state = apply(self.state, events.CommandsRestarted())
             return True
-        if reason is None:
-            return self._replaces_trainer(statuses)
-        self._discard_training()
-        assert self.state.trial is not None
-        self._start.fall_back(reason, self.state.trial)
-        self.state = apply(self.state, events.TrainingDiscarded())
-        return True
+        return self._replaces_trainer(statuses)
 
-    def _retry_without(self, shortcuts: frozenset[str]) -> None:
+    def _retry_without(self, shortcuts: frozenset[str], *, keeps_progress: bool) -> None:
         config = self._weights.config
-        self._say(retries.describe_retry(shortcuts))
+        self._say(retries.describe_retry(shortcuts, keeps_progress=keeps_progress))
         self._close_script()
         self._weights.publish(replace(config, disabled_shortcuts=(*config.disabled_shortcuts, *sorted(shortcuts))))
-        self._go_back()
+        if keeps_progress:
+            self._go_back()
+        else:
+            self._discard_training()
+            self.state = apply(self.state, events.TrainingDiscarded())
 
     def _replaces_trainer(self, statuses: Sequence[Status]) -> bool:
         """If one machine trains alone, no other script carries on after its failure. Return whether one starts."""
@@ -470,8 +460,6 @@ class Machine:
             if not self.state.datasets:  # The run was resumed.
                 self.state = data_checks.remember_datasets(self.state, participants[:1])
             participants = [one for one in participants if self._fits(one)]
-            if (trial := self.state.trial) is not None:
-                self.state = apply(self.state, events.TrialUpdated(continue_trial(trial, self.state, participants)))
         elif self._has_missed_retry or not self._start.check(statuses, participants, self.script):
             # The commands start again, with another division or batch size.
             self._has_missed_retry = False
@@ -481,10 +469,9 @@ class Machine:
             return
         elif not division_of(self._weights.config).allows_all_reduce:
             self.state = apply(self.state, events.AllReducesForgotten())
-        else:
-            trial = begin_trial(self._weights.config, self.state, participants)
-            self.state = apply(self.state, events.TrialUpdated(trial))
         if participants:
+            limit = retries.find_discard_limit(self._weights.config, self.state, participants[0])
+            self.state = apply(self.state, events.DiscardLimitSet(limit))
             self._run_round(statuses, participants)
 
     def _run_round(self, statuses: Sequence[Status], participants: Sequence[Participant]) -> None:

@@ -2,6 +2,9 @@
 
 All shortcuts that were in use are disabled at once. So an error of the script's own comes back in the next start, finds
 nothing left to blame, and ends the run.
+
+The run keeps its progress, unless the scripts have failed in their first shared steps. Then it discards those and their
+files, since a script may refuse an output folder that exists, or resume from it.
 """
 
 from __future__ import annotations
@@ -9,31 +12,59 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Final
 
+from stretto.hooks.messages.leader import ENDING
 from stretto.hooks.shared.shortcuts import FLAGS
 from stretto.joined.protocol.attendance import find_final, is_active
+from stretto.joined.protocol.divisions import division_of, find_first_shortcuts
 from stretto.joined.protocol.run_state import RunConfig, RunState
-from stretto.joined.protocol.status import Status
+from stretto.joined.protocol.status import Participant, Status
 
 EXCEPTION: Final = 1
 """The exit code of Python, and of the usual launchers, after an uncaught one."""
+_FIRST_SHARED_STEPS: Final = 3
 
 
 def find_blamed(config: RunConfig, state: RunState, statuses: Sequence[Status]) -> frozenset[str]:
     """Return the shortcuts to disable in the whole run. There are none while some script can carry on the training."""
     blamed = frozenset(one for status in statuses for one in status.suspects).difference(config.disabled_shortcuts)
+    if have_failed_at_once(state, statuses):  # (also under --restarts 0, with which no script names a suspect)
+        return blamed | find_first_shortcuts(config)
     if blamed and (find_final(statuses, state) or any(is_active(status, state) for status in statuses)):
         return frozenset()
     return blamed
+
+
+def find_discard_limit(config: RunConfig, state: RunState, first: Participant) -> int:
+    """Before a round, return the end of the first shared steps of a new default run; 0 for any other run."""
+    data = first.report.data
+    if state.use.trainer is not None or config.options.divide != "auto" or data.recipe.checkpoint:
+        return 0
+    if state.has_begun and not (state.discard_limit and state.use.is_undivided):
+        return state.discard_limit
+    if not find_first_shortcuts(config) or (data.recipe.framework and not division_of(config).shrinks_batches):
+        return 0
+    return first.global_step + data.read_ahead + bool(data.read_ahead) + _FIRST_SHARED_STEPS
+
+
+def have_failed_at_once(state: RunState, statuses: Sequence[Status]) -> bool:
+    """Return whether all scripts have raised in their first shared steps."""
+    scripts = [status for status in statuses if status.machine is not None]
+    if not scripts or any(topic.startswith(ENDING) for topic in state.values):
+        return False
+    return all(
+        s.state == "failed" and s.exit_code == EXCEPTION and s.global_step < state.discard_limit for s in scripts
+    )
 
 
 def list_shortcuts(shortcuts: Collection[str]) -> str:
     return " and ".join(one for one in FLAGS if one in shortcuts)
 
 
-def describe_retry(blamed: Collection[str]) -> str:
+def describe_retry(blamed: Collection[str], *, keeps_progress: bool) -> str:
+    progress = "keeps its progress, but" if keeps_progress else "repeats its first steps, and"
     return (
         f"the scripts start again without {list_shortcuts(blamed)}, which may have caused the error above. The run "
-        "keeps its progress, but may be slower. If the error comes back, it is the script's own"
+        f"{progress} may be slower. If the error comes back, it is the script's own"
     )
 
 

@@ -15,7 +15,7 @@ from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.ledger import Ledger
 from stretto.joined.protocol.machine_use import MachineUse
 from stretto.joined.protocol.replicas import ReplicaProgress
-from stretto.joined.protocol.sharing import AllReduceState, Sharing, Trial
+from stretto.joined.protocol.sharing import AllReduceState, Sharing
 
 MIN_INTERVAL: Final = 16
 """The fewest steps between two outer steps of the default strategy; see ``Steady``."""
@@ -126,7 +126,7 @@ class RunState(Struct, frozen=True, kw_only=True):
         last_step: the last step of the training, if the leader's framework has named it.
         sharing: the progress in shared steps.
         use: whether one machine trains alone.
-        trial: None if the division is final. It is not saved, so a saved run keeps its division.
+        discard_limit: scripts that all fail before this step start from the beginning. It is not saved.
         restored_round: the round before which all waiting scripts have got the saved optimizer state.
         decisions: those of the leader that lie ahead, and all stops and retries.
         values: by topic, those of the leader that a restarted script needs again, such as the values of a trial.
@@ -157,7 +157,7 @@ class RunState(Struct, frozen=True, kw_only=True):
     restored_round: int = 0
     decisions: tuple[Decision, ...] = ()
     values: dict[str, str] = {}
-    trial: Trial | None = None
+    discard_limit: int = 0
     sharing: Sharing = Sharing()
     use: MachineUse = MachineUse()
     all_reduce: AllReduceState = AllReduceState()

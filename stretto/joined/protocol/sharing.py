@@ -68,18 +68,6 @@ class Sharing(Struct, frozen=True, kw_only=True):
         return total
 
 
-class Trial(Struct, frozen=True, kw_only=True):
-    """What the default remembers of the first steps, while it may still change from shared steps to divided epochs.
-
-    Attributes:
-        machines: how many the run had then. Added ones would get no shard.
-        last_doubtful_step: up to this one, a failure of all scripts is blamed on the sharing.
-    """
-
-    machines: int
-    last_doubtful_step: int
-
-
 class Timing(Struct, frozen=True):
     """The seconds of one all-reduce, and those that each machine has computed for it.
 

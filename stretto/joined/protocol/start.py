@@ -13,14 +13,13 @@ from stretto.errors import StrettoError, UsageError
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Reason
 from stretto.joined.protocol import checks, events, frozen, shares
-from stretto.joined.protocol.divisions import division_of, settle_division, with_divided_epochs
+from stretto.joined.protocol.divisions import division_of, settle_division
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.ports import Group, Host, Script, Weights
 from stretto.joined.protocol.reporting.reasons import explain, since
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.shares import Speed
-from stretto.joined.protocol.sharing import Trial
 from stretto.joined.protocol.status import Participant, Status
 
 _TIMED_GATHERS: Final = 4
@@ -81,7 +80,7 @@ class Start:
         self._weights.publish(replace(config, frozen=b"" if first.has_loaded_state else first.frozen))
         if self._reason is not None and division.has_shards:
             self._say(f"the machines do not share their steps{since(self._reason)}")
-        elif self._reason is not None and division.option == "steps":
+        elif self._reason is not None and division.option == "steps" and not config.disabled_shortcuts:
             self._say(Detail(f"the machines share their steps{since(self._reason)}"))
         if script is not None:
             script.config = config
@@ -98,12 +97,6 @@ class Start:
             return True
         self._announce_restart()
         return False
-
-    def fall_back(self, reason: Reason, trial: Trial) -> None:
-        """Change from shared steps to divided epochs. The commands start again, and :meth:`check` follows."""
-        self._reason = reason
-        self._weights.publish(with_divided_epochs(self._weights.config, trial))
-        self._announce_restart()
 
     def _announce_restart(self) -> None:
         division = division_of(self._weights.config)

@@ -159,7 +159,7 @@ def _from_saved(value: Any) -> Any:
     elif isinstance(value, saved.SavedConfig):
         given["disabled_shortcuts"] = ()
     elif isinstance(value, saved.SavedState):
-        given |= {"datasets": (), "has_several_datasets": False, "restored_round": 0, "trial": None}
+        given |= {"datasets": (), "has_several_datasets": False, "restored_round": 0, "discard_limit": 0}
     elif isinstance(value, saved.SavedSharing):
         given |= {"has_own_loop": False, "calls_before_admission": 0}
     elif isinstance(value, saved.SavedStateTensor):

@@ -66,6 +66,7 @@ class ToyCommand:
         self.process = process
         self.training = training
         self.machine = settings.machine
+        self.disabled_shortcuts = settings.disabled_shortcuts
         self._files = files
         self._clock = process.cluster.clock
         self._random = random.Random(process.uid)

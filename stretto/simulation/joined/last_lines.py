@@ -31,7 +31,7 @@ def check_last_lines(lines: Sequence[str], observer: Observer, faults: int) -> T
     final = _command_of(observer, _find(r"the result is that of machine \d+ \(process (\d+)\).*", text)[1])
     _check_holders(text, observer, final)
     is_finite = np.isfinite(final.weights).all()
-    if training.shared and is_finite and not observer.has_discarded_training:
+    if training.shared and is_finite and final.controller.division.is_in_lockstep:
         check_shared_steps(text, observer, final, training.shared, faults)
     elif training.is_exact and is_finite:
         _check_lacking_steps(text, observer, final, is_calm=is_calm)

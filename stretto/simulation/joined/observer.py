@@ -47,7 +47,6 @@ class Observer:
         self.last_met: dict[str, set[str]] = {}
         self.has_begun_anew = False
         self.has_dropped_run = False
-        self.has_discarded_training = False
         self._by_machine: dict[str, list[Snapshot]] = {}
         self._sent = np.zeros((COUNTING, training.cells), bool)
 
@@ -55,9 +54,8 @@ class Observer:
         self.has_dropped_run = True
 
     def on_discarded_training(self) -> None:
-        """The machines start again with divided epochs. The cells of their shared steps must not count."""
-        self.has_discarded_training = True
-        self.commands = [command for command in self.commands if not command.controller.division.is_in_lockstep]
+        """The machines start again, with divided epochs or without slices. Their earlier steps must not count."""
+        self.commands = [x for x in self.commands if x.disabled_shortcuts or not x.controller.division.is_in_lockstep]
 
     def before_gather(self, snapshot: Snapshot) -> int:
         """Return the number of this snapshot."""

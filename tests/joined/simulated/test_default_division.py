@@ -12,8 +12,6 @@ from stretto.simulation.joined.step_loop import StepLoop
 
 pytestmark = pytest.mark.slow
 
-ANOTHER_MODEL = "the steps were not shared, so the model differs"
-
 
 def by_default(shared, planned_steps, steps=24, machines=2):
     return sharing(machines, replace(shared, divide="auto", planned_steps=planned_steps), steps, strategy=None)
@@ -40,7 +38,7 @@ def fail_in_step(monkeypatch, failing):
     train = StepLoop._train
 
     def fail(loop, step):
-        if step == failing:
+        if step == failing and not loop._command.disabled_shortcuts:
             yield 0.1
             loop._command.end(1)
         yield from train(loop, step)
@@ -51,10 +49,10 @@ def fail_in_step(monkeypatch, failing):
 @pytest.mark.parametrize(
     "faults", [(), (Fault(1.3, "cut", (2,), 12.0),), (Fault(1.3, "add", (0,)),)], ids=["calm", "cut off", "added"]
 )
-def test_scripts_that_fail_on_their_first_slices_divide_their_epochs(monkeypatch, faults):
+def test_scripts_that_fail_on_their_first_slices_start_again_without_them(monkeypatch, faults):
     fail_in_step(monkeypatch, 5)
     text = said(run(by_default(PLAIN, 0, steps=40, machines=3), *faults))
-    assert "failed in their first shared steps" in text and ANOTHER_MODEL in text
+    assert "slices, which may have caused" in text and "repeats its first steps" in text and "final model" in text
 
 
 def test_a_later_failure_is_not_blamed_on_the_slices(monkeypatch):

@@ -5,14 +5,11 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from stretto.hooks.settings import Options
-from stretto.hooks.shared.recipes import EPOCHS
+from stretto.hooks.shared.recipes import BATCHES, EPOCHS, SLICES
+from stretto.hooks.shared.shortcuts import DEFERRING, LOSS_TEST, SLICING, TRACKING
 from stretto.joined.protocol.divisions.choosing import settle_division as settle_division
 from stretto.joined.protocol.divisions.descriptions import TURNS_CAVEAT as TURNS_CAVEAT
 from stretto.joined.protocol.divisions.divided_epochs import DividedEpochs
-from stretto.joined.protocol.divisions.fallback import begin_trial as begin_trial
-from stretto.joined.protocol.divisions.fallback import continue_trial as continue_trial
-from stretto.joined.protocol.divisions.fallback import find_reason_for_epochs as find_reason_for_epochs
-from stretto.joined.protocol.divisions.fallback import with_divided_epochs as with_divided_epochs
 from stretto.joined.protocol.divisions.interface import Division as Division
 from stretto.joined.protocol.divisions.machine_count import needs_probe as needs_probe
 from stretto.joined.protocol.divisions.shared_steps import SharedSteps
@@ -31,6 +28,12 @@ def division_of(config: RunConfig) -> Division:
 def sync_mode_of(config: RunConfig, state: RunState) -> SyncMode:
     """Return the mode of the steps that follow this state."""
     return division_of(config).sync_mode(state)
+
+
+def find_first_shortcuts(config: RunConfig) -> frozenset[str]:
+    """Return the shortcuts of the first shared steps of a plain loop, unless they are disabled."""
+    by_division = {SLICES: [LOSS_TEST, SLICING], BATCHES: [DEFERRING, TRACKING]}
+    return frozenset(by_division.get(config.division, [])).difference(config.disabled_shortcuts)
 
 
 def predict_division(options: Options, machines: int, first: Participant) -> Division:

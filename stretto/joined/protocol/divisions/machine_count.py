@@ -214,7 +214,7 @@ class MachineCount:
             return state
         shared = self._find_shared_seconds(state, costs)
         loses_time = trade_offs.prefers_one_machine(costs.alone, shared, self._count_steps_left(state))
-        is_slower = bool(costs.alone) and (loses_time or self._data.division == TURNS)
+        is_slower = bool(costs.alone) and (loses_time or not self._can_share)
         if self._is_timing_due(state, costs, is_slower=is_slower):
             return _update(state, needs_timing=True)
         was_apart = state.use.is_apart
@@ -245,8 +245,8 @@ class MachineCount:
 
     def _is_timing_due(self, state: RunState, costs: StepCosts, *, is_slower: bool) -> bool:
         times = state.use.times
-        if self._data.division != SLICES:
-            return self._data.division == TURNS and not costs.alone
+        if self._data.division != SLICES or not self._can_share:
+            return not (self._can_share or costs.alone)
         if costs.alone:
             is_rare = self._step > _TIMING_GROWTH * times.timed_at
             has_newcomer = any(one.machine not in times.whole for one in self._active)

@@ -9,7 +9,7 @@ from typing import Final
 from stretto.core.user_messages import Detail, UserMessage
 from stretto.hooks.messages.leader import RETRY, Decision
 from stretto.hooks.shared.division_choice import choose
-from stretto.hooks.shared.reasons import Reason
+from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.hooks.shared.shortcuts import SLICING
 from stretto.joined.protocol import attendance, rates
 from stretto.joined.protocol.attendance import is_current
@@ -238,15 +238,18 @@ class Notices:
 
     def _describe_use(self, before: RunState, plan: Plan, config: RunConfig) -> None:
         use = plan.state.use
+        may_name_turns = before.round > 0 or SLICING in config.disabled_shortcuts  # (else the first lines do)
         if use.trainer is not None and before.use.trainer is None:
             data = plan.participants[0].report.data
             obstacle = None if _shares_steps(config) else choose("auto", data.recipe, config.machines).reason
+            if SLICING in config.disabled_shortcuts and data.recipe.micro_batches == 1:
+                obstacle = because(Cause.NO_SLICES)
             line = describe_choice(self._name(use.trainer), plan.state.global_step, use.comparison, obstacle)
             advice = advise_sharing(data, config.machines)
             self._say(f"{line}. {advice}" if use.comparison.machines > 1 else line)
         elif use.calls_spares and not self._use.calls_spares:
             self._say(describe_call(use.comparison))
-        elif before.round and plan.state.sharing.has_turns and not self._has_named_turns:
+        elif may_name_turns and plan.state.sharing.has_turns and not self._has_named_turns:
             self._start = None
             self._say(describe_turns(plan.state, config))
         elif before.sharing.has_turns and not use.takes_turns and len(plan.weights) > 1:

@@ -14,7 +14,6 @@ _SENTENCES: Final = {
     Cause.UNKNOWN_LOSS: "a step has no micro-batches to share, and slices of its batch might change the loss",
     Cause.INSEPARABLE_LOSS: "the script has no micro-batches to share, and gets no slices: {}",
     Cause.OWN_DATA: "each script draws or generates data of its own",
-    Cause.FAILED_SHARING: "the scripts failed in their first shared steps, as with a hard-coded batch size",
     Cause.DIVIDED_CHECKPOINT: "the epochs of the checkpoint had fewer steps, as divided ones have",
     Cause.DIVIDED_LAST_RUN: "the scripts resume in a folder whose last run did so",
     Cause.UNEQUAL_STEPS: "machine {} has {}, and machine {} has {}",
