@@ -26,6 +26,8 @@ PLANNED_STEPS: Final = 2000
 _TIMED_MILLISECONDS: Final = 28_000
 _DISTINCT_SAMPLES: Final = 4096
 _RANKS: Final = int(os.environ.get("WORLD_SIZE", "1"))
+SLOWDOWN: Final = "PACE_SLOWDOWN"
+"""The variable with a factor on all times."""
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 
@@ -65,6 +67,7 @@ class Model(nn.Module):
     def forward(self, x: Tensor, labels: Tensor) -> dict[str, Tensor]:
         begun = time.perf_counter()
         seconds = float(numpy.interp(len(x) / self.recipe.batch, [0.25, 0.5, 1], self.recipe.milliseconds)) / 1000
+        seconds *= int(os.environ.get(SLOWDOWN, "1"))
         reached: list[float] = []
 
         def pace_backward(_: Tensor) -> None:

@@ -48,7 +48,16 @@ def own_parameters(module: nn.Module) -> Mapping[str, nn.Parameter | None]:
 
 
 def has_parameters(module: nn.Module) -> bool:
-    return any(p is not None for one in _walk_modules(module) for p in one._parameters.values())
+    """Its first layer usually tells, so the search goes depth first."""
+    waiting: list[nn.Module | None] = [module]
+    seen = set()
+    while waiting:
+        if (one := waiting.pop()) is not None and id(one) not in seen:
+            if any(p is not None for p in one._parameters.values()):
+                return True
+            seen.add(id(one))
+            waiting += reversed(one._modules.values())
+    return False
 
 
 def count_hooked(module: nn.Module) -> int:

@@ -32,6 +32,8 @@ _REPAIRING: Final = 0.1
 """The part of the time that such rounds may take if each must average all weights, as among unlike GPUs."""
 _MIN_STEPS: Final = 2
 _TIMED_STEPS: Final = 3
+_MAX_CYCLES: Final = 128
+_SECONDS_WITH_TURNS: Final = 15.0
 # One machine needs rounds only to save. Before a stop, it asks its rank for one.
 _SECONDS_ALONE: Final = 5.0
 _MAX_STEPS_ALONE: Final = 256
@@ -105,6 +107,10 @@ class AllReduce:
             least = min(_DELAYS_ALONE * state.delay, _MAX_SECONDS_ALONE)
             steps = max(min(_MAX_STEPS_ALONE, _SECONDS_ALONE / step), least / step)
             return max(_MIN_STEPS, int(steps))
+        if step and state.sharing.has_turns:  # Once the turns have settled, rounds would be much of their overhead.
+            settled = (state.global_step - state.sharing.assignments[-1].start) // state.sharing.cycle_length
+            if (cycles := min(settled, _MAX_CYCLES, int(_SECONDS_WITH_TURNS / step))) > MIN_INTERVAL:
+                return cycles
         seconds = max(_ROUND_SECONDS, state.all_reduce.seconds.get(EXACT, 0.0) / _REPAIRING)
         return MIN_INTERVAL if step * MIN_INTERVAL <= seconds else max(_MIN_STEPS, int(seconds / step))
 
