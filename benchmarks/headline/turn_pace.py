@@ -30,15 +30,15 @@ from stretto.experiments.benchmarks.tables import Section, machine
 from stretto.lab import Laboratory
 
 SLOW_MOTION: Final = "1 Gbit/s, in slow motion"
-_FACTOR: Final = 4
+_FACTOR: Final = 8
 _LINKS: Final = LINKS | {SLOW_MOTION: LINKS[GIGABIT] | {"rate": f"{1000 // _FACTOR}mbit", "delay": f"{2 * _FACTOR}ms"}}
-_CYCLES: Final = {GIGABIT: 96, SLOW_MOTION: 48, SLOW: 192}
-_STEPS_ALONE: Final = 12
+_CYCLES: Final = {GIGABIT: 96, SLOW_MOTION: 20, SLOW: 192}
+_STEPS_ALONE: Final = 8
 _PATIENCE_SECONDS: Final = 600
 _ABOUT: Final = (
     "The trainings of `gpu_pace`, with `--divide turns`. The second half of the steps is timed. All hosts and the "
     f"emulator share the cores of one machine. In slow motion, the steps and the link are both {_FACTOR} times as "
-    f"slow, as if those cores were {_FACTOR} times as fast."
+    f"slow, as if those cores were {_FACTOR} times as fast, and the all-reduce is set to 4 bits."
 )
 
 
@@ -80,7 +80,8 @@ def _run(trial: Trial) -> str:
             raise ScriptFailed(f"stretto join has not ended in {_PATIENCE_SECONDS} s")
 
     with Laboratory(trial.hosts, **_LINKS[trial.link]) as lab:
-        arguments = [["--divide=turns", "--", *command], *[["--", *command]] * (trial.hosts - 1)]
+        strategy = ["--strategy=allreduce(codec=scaled_int4)"] * (trial.link == SLOW_MOTION)
+        arguments = [["--divide=turns", *strategy, "--", *command], *[["--", *command]] * (trial.hosts - 1)]
         return hosts.join(lab, arguments, watch, pause=0.2)
 
 
