@@ -49,6 +49,8 @@ def test_a_machine_has_something_in_each_step_and_its_part_on_average(speeds, ba
         ({"micro_batches": 2, "slices": 8}, "batches"),
         ({"slices": 8}, "epochs"),
         ({"is_mean": True}, "epochs"),
+        ({"slices": 8, "turn_obstacle": ""}, "turns"),
+        ({"checkpoint": "divided", "turn_obstacle": ""}, "epochs"),
     ],
     ids=str,
 )

@@ -83,9 +83,9 @@ def test_a_loop_that_sets_its_own_gradients_divides_its_epochs(run):
     assert ended.code == 0 and "after 20 steps on each" in ended.said and ANOTHER_MODEL in ended.said
 
 
-def test_a_loop_with_nothing_to_share_or_divide_does_not_start_again(run):
+def test_a_loop_without_a_loader_takes_turns_and_does_not_start_again(run):
     ended = run("without_loader")
-    assert ended.code == 0 and "start again" not in ended.said and ANOTHER_MODEL in ended.said
+    assert ended.code == 0 and "start again" not in ended.said and "took turns" in ended.said
 
 
 def test_scripts_that_generate_different_data_divide_their_epochs(run):

@@ -86,7 +86,7 @@ def test_a_calm_run_says_little_and_records_the_loss_of_a_closure(healthy):
 
 
 def test_warnings_pass_a_filter_for_warnings(healthy):
-    assert "No DataLoader is divided" in healthy("quiet").said
+    assert "No DataLoader is divided" in healthy("quiet", "--divide=epochs").said
 
 
 @pytest.mark.proof

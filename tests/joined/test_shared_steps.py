@@ -144,19 +144,25 @@ def test_a_script_that_takes_its_length_before_its_framework_starts_gets_the_who
     assert "start again" not in ended.said and (ended.saved(0)["length"], ended.saved(0)["steps"]) == (75, 30)
 
 
+def test_the_default_divides_epochs_among_unequal_steps_and_says_why(share):
+    ended = share("trainer", accumulate=(2, 4))
+    assert ended.code == 0 and "divide each epoch" in ended.said
+    assert "machine 1 has batch size 2, accumulation 4" in ended.said
+
+
+@pytest.mark.proof
+def test_divided_epochs_say_that_a_fixed_number_of_steps_ends_no_sooner(share):
+    assert "ends no sooner" in share("trainer", "--divide=epochs", accumulate=1, batch=1, steps=20).said
+
+
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
-    ("loop", "arguments", "reason"),
-    [
-        ("trainer", {"accumulate": (2, 4)}, "machine 1 has batch size 2, accumulation 4"),
-        ("trainer", {"accumulate": 1, "batch": 1, "steps": 20}, "ends no sooner"),
-        ("plain", {"batch": 1}, "no batch that can be sliced"),
-    ],
-    ids=str,
+    ("loop", "arguments", "steps"), [("trainer", {"accumulate": 1, "steps": 20}, 20), ("plain", {}, 300)], ids=str
 )
-def test_the_default_divides_epochs_where_it_cannot_share_steps_and_says_why(share, loop, arguments, reason):
-    ended = share(loop, **arguments)
-    assert ended.code == 0 and "divide each epoch" in ended.said and reason in ended.said
+def test_the_default_keeps_all_steps_of_a_script_that_cannot_share_them(share, loop, arguments, steps):
+    ended = share(loop, batch=1, **arguments)
+    assert ended.code == 0 and "take turns" in ended.said and "start again" not in ended.said
+    assert f"after {steps} steps on each" in ended.said and ended.has_one_model()
 
 
 def test_an_accelerate_loop_that_counts_its_own_batches_keeps_its_training(share):
