@@ -22,8 +22,9 @@ from stretto.core.quantities import parse_link
 from stretto.errors import UsageError
 from stretto.joined.forecast import text
 from stretto.joined.forecast.advice import Recommendation, recommend
+from stretto.joined.forecast.assumed_run import AssumedLink
 from stretto.joined.forecast.dry_run import profile_command
-from stretto.joined.forecast.estimates import AssumedLink, estimate
+from stretto.joined.forecast.estimates import estimate
 from stretto.joined.forecast.profile import ScriptProfile
 from stretto.joined.launch import Launch
 from stretto.launch.process_groups import adopt_orphans

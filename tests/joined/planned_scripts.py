@@ -123,7 +123,7 @@ def evaluating(saves):
 
 
 def insisting():
-    """Its loss allows no slices, and it refuses the folder of an earlier start."""
+    """It sets its gradients by hand, so its epochs are divided. It refuses the folder of an earlier start."""
     Path("out").mkdir()
     Path("out/log").write_text("begun")
     os.utime("out/log", (0, 0))  # (as a copied or unpacked file, it seems old)
@@ -134,7 +134,7 @@ def insisting():
     loader = DataLoader(torch.randn(96, 4), 4)
     print(len(loader))
     for x in loader:
-        torch.nn.functional.cross_entropy(model(x) @ x.T, torch.arange(len(x))).backward()
+        (model.weight.grad,) = torch.autograd.grad(model(x).mean(), model.weight)
         optimizer.step()
 
 

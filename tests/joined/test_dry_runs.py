@@ -99,6 +99,12 @@ def test_the_length_of_a_plain_loop_does_not_ask_for_divided_epochs(plan):
     assert found["steps"] == 1000 and {row["division"] for row in found["forecasts"]} == {"slices"}
 
 
+def test_named_turns_begin_at_once(plan):
+    found = plan("sliced", options=["--divide=turns"])
+    assert {(row["division"], row["turns_after"]) for row in found["forecasts"]} == {("turns", 0)}
+    assert "fewer and larger updates" in found["said"] and not found["slices"]
+
+
 def test_a_script_that_must_start_again_may_insist_on_a_new_folder(plan):
     Path("notes").write_text("from before")
     found = plan("insisting")
@@ -182,9 +188,7 @@ def test_the_forecast_names_the_division_that_the_run_chooses(plan, join, seed):
     rows = plan(str(seed), "0", "failure=''", options=["--steps=100"], file=generated_scripts.__file__)["forecasts"]
     division = next(row["division"] for row in rows if row["machines"] == machines)
     said = join(str(seed), file=generated_scripts.__file__, machines=machines, failure="").said
-    assert {"batches": "share the micro-batches", "slices": "slice each batch"}.get(
-        division, "divide each epoch"
-    ) in said
+    assert {"batches": "share the micro-batches", "slices": "slice each batch", "turns": "take turns"}[division] in said
 
 
 @pytest.mark.parametrize(

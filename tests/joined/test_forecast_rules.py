@@ -10,7 +10,8 @@ from stretto.hooks.settings import Options
 from stretto.hooks.shared.division_choice import choose
 from stretto.hooks.shared.recipes import Recipe
 from stretto.joined.forecast.advice import recommend
-from stretto.joined.forecast.estimates import AssumedLink, estimate
+from stretto.joined.forecast.assumed_run import AssumedLink
+from stretto.joined.forecast.estimates import estimate
 from stretto.joined.forecast.profile import GradientProfile, Pause, ScriptProfile, SliceProfile
 from stretto.joined.forecast.text import list_caveats, make_table
 from stretto.joined.protocol.layout import Slot
@@ -23,6 +24,7 @@ GIGABIT = AssumedLink("gigabit", 125e6, 0.002)
 PLAIN = {"framework": "", "micro_batches": 1, "steps": 0}
 SLICED = PLAIN | {"is_mean": True, "slices": 8}
 QUICK = SLICED | {"millions": 20, "seconds": 0.1}
+WHOLE = PLAIN | {"turn_obstacle": "", "seconds": 0.2}
 
 
 def profile(millions=1, seconds=8.0, repeated=0.0, spread=0.0, all_reduces=1, has_loader=True, options=None, **recipe):
@@ -156,10 +158,56 @@ def test_slices_that_take_as_long_as_their_batch_leave_the_work_to_one_machine()
     assert estimate(replace(profile(**SLICED), slices=SliceProfile({1 / 2: 8.0})), 2, GIGABIT).trains_alone
 
 
-def test_the_advice_saves_the_restart_of_a_script_that_fails_on_slices():
-    script = replace(profile(**SLICED), slices=SliceProfile(failed=1 / 2))
-    assert {row.division for row in rows_of(script)} == {"epochs"}
+@pytest.mark.parametrize(("steps", "turns_after"), [(1600, None), (16_000, 75)])
+def test_a_script_that_fails_on_slices_trains_on_one_machine_until_it_takes_turns(steps, turns_after):
+    script = replace(profile(**SLICED | {"steps": steps}, turn_obstacle=""), slices=SliceProfile(failed=1 / 2))
+    assert {(row.trains_alone, row.turns_after) for row in rows_of(script)} == {(not turns_after, turns_after)}
+    assert not recommend(script, rows_of(script), GIGABIT).options
+
+
+def test_the_advice_saves_the_restart_of_a_script_that_must_divide_its_epochs():
+    script = replace(script := profile(**PLAIN), whole=script.first.data)
     assert recommend(script, rows_of(script), GIGABIT).options == ("--divide", "epochs")
+
+
+@pytest.mark.parametrize(
+    ("given", "turns_after", "speedup"),
+    [
+        ({"steps": 2000}, None, 1),
+        ({"steps": 2000, "options": {"divide": "turns"}}, 0, 4),
+        ({"steps": 2100, "seconds": 0.3}, None, 1),
+        ({"steps": 3000}, 300, 1 / (0.1 + 0.9 / 4)),
+        ({"options": {"last_step": 600}}, 300, 1 / (0.5 + 0.5 / 4)),
+        ({}, 300, 4),
+        ({"has_loader": False}, 300, 4),
+        ({"micro_batches": 4, "seconds": 8.0}, None, 4),
+        ({"micro_batches": 2, "steps": 3000}, 300, 1 / (0.1 / 2 + 0.9 / 4)),
+        ({"micro_batches": 2, "options": {"divide": "steps"}}, None, 2),
+    ],
+    ids=str,
+)
+def test_turns_count_from_the_step_in_which_a_run_begins_them(given, turns_after, speedup):
+    row = estimate(profile(**WHOLE | {"seconds": 2.0} | given), 4, GIGABIT)
+    assert row.turns_after == turns_after and (row.model == "differs") == row.has_turns
+    assert row.speedup == pytest.approx(speedup, rel=0.08)
+
+
+def test_turns_all_reduce_once_in_a_cycle_and_make_local_steps_on_a_slow_link():
+    script = profile(10, **WHOLE)
+    assert [estimate(script, 2, link).bits for link in (GIGABIT, SLOW)] == [4, None]
+    assert estimate(script, 2, GIGABIT).traffic == pytest.approx(400 * 2 * 5e6, rel=0.01)
+    assert "--divide turns --strategy allreduce avoids" in "".join(list_caveats(script, rows_of(script, SLOW)))
+    assert estimate(profile(10, **WHOLE, options={"divide": "turns", "strategy": "allreduce"}), 2, SLOW).bits == 32
+
+
+@pytest.mark.parametrize(
+    ("steps", "machines", "words"),
+    [(1500, 0, "With --divide turns, 2"), (2700, 0, "With --divide turns, 2"), (90_000, 4, "another model")],
+)
+def test_the_advice_names_turns_where_the_default_takes_them_late_or_never(steps, machines, words):
+    script = profile(**WHOLE | {"steps": steps})
+    advice = recommend(script, rows_of(script), GIGABIT)
+    assert (advice.machines, advice.options) == (machines, ()) and words in advice.text
 
 
 @pytest.mark.parametrize(("is_divided", "speedup"), [(False, 4 / 3), (True, 2)])

@@ -10,7 +10,8 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from stretto.hooks.settings import ALLREDUCE_BY_BITS
-from stretto.joined.forecast.estimates import AssumedLink, RunEstimate, estimate
+from stretto.joined.forecast.assumed_run import AssumedLink
+from stretto.joined.forecast.estimates import RunEstimate, estimate
 from stretto.joined.forecast.profile import ScriptProfile
 from stretto.joined.protocol import trade_offs
 
@@ -21,8 +22,8 @@ _WASTEFUL: Final = 0.3
 """Below this one, they are not advised at all."""
 _LEAST_SAVING: Final = 60.0
 """Starting the hosts and fetching the result take about so many seconds."""
-_MOST_WITH_LOCAL_STEPS: Final = 4
-"""On eight machines, local steps have harmed most models."""
+_MOST_WITH_FEWER_UPDATES: Final = 4
+"""On eight machines, local steps have harmed most models, and turns leave an eighth of the updates."""
 _LARGER_STEPS: Final = (2, 4, 8, 16)
 _MODELS: Final = {
     "same": "with the script's own model",
@@ -63,7 +64,7 @@ def recommend(profile: ScriptProfile, rows: Sequence[RunEstimate], link: Assumed
         return Recommendation(_describe(profile, best), best.machines)
     if named := _name_all_reduce(profile, rows, link):
         return named
-    best = _find_best([row for row in rows if row.bits or row.machines <= _MOST_WITH_LOCAL_STEPS])
+    best = _find_best([x for x in rows if (x.bits and not x.has_turns) or x.machines <= _MOST_WITH_FEWER_UPDATES])
     stay = f"Stay on one machine, since more would gain little or nothing on a link of {link.name}:"
     accumulation = _find_accumulation(profile, (best or rows[0]).machines, link)
     if best is None:
@@ -83,16 +84,18 @@ def _explain_restart(profile: ScriptProfile, row: RunEstimate) -> str:
 
 
 def _find_remedy(profile: ScriptProfile, row: RunEstimate, link: AssumedLink) -> str:
-    """Return what would make the spares of this row useful; empty if it has none."""
-    if not row.trains_alone:
+    """Return what would make the machines of this row useful, if they are spares or take turns too late."""
+    if not (row.trains_alone or row.turns_after):
         return ""
-    remedy = "Sharing would need more samples in a step, or a faster network"
-    if trade_offs.may_divide_epochs(profile.last.data, row.machines):
-        divided = estimate(profile.with_divided_epochs(), row.machines, link)
-        if _find_best([divided]):
-            speedup = _describe_speedup(divided)
-            remedy += f"; with --divide epochs, {row.machines} machines would be {speedup}, but train another model"
-    return f"{remedy}."
+    sentences = ["Sharing would need more samples in a step, or a faster network."] if row.shared_speedup else []
+    if profile.can_take_turns or trade_offs.may_divide_epochs(profile.last.data, row.machines):
+        option = "turns" if profile.can_take_turns else "epochs"
+        if named := _find_best([estimate(profile.divided_by(option), row.machines, link)]):
+            speedup = _describe_speedup(named)
+            sentences.append(
+                f"With --divide {option}, {row.machines} machines would be {speedup}, but train another model."
+            )
+    return " ".join(sentences)
 
 
 def _find_best(rows: Sequence[RunEstimate]) -> RunEstimate | None:
@@ -105,7 +108,7 @@ def _find_best(rows: Sequence[RunEstimate]) -> RunEstimate | None:
 
 def _name_all_reduce(profile: ScriptProfile, rows: Sequence[RunEstimate], link: AssumedLink) -> Recommendation | None:
     """The default would give up the script's model. Return the least rounding with which that still comes sooner."""
-    counts = [row.machines for row in rows if profile.division_on(row.machines).allows_all_reduce]
+    counts = [row.machines for row in rows if profile.division_on(row.machines).option == "steps"]
     for strategy in ALLREDUCE_BY_BITS.values() if profile.options.strategy is None else ():
         options = dataclasses.replace(profile.options, strategy=strategy, divide="steps")
         named = (estimate(dataclasses.replace(profile, options=options), machines, link) for machines in counts)

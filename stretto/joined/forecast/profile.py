@@ -118,8 +118,17 @@ class ScriptProfile:
         """Whether the run may choose. A named division or strategy keeps all machines."""
         return self.options.divide == "auto" and self.options.strategy is None
 
-    def with_divided_epochs(self) -> ScriptProfile:
-        return replace(self, options=replace(self.options, divide="epochs"))
+    def divided_by(self, option: str) -> ScriptProfile:
+        """Return the profile with this value of ``--divide``."""
+        return replace(self, options=replace(self.options, divide=option))
+
+    @property
+    def turn_obstacle(self) -> str:
+        return self.first.data.recipe.turn_obstacle or self.last.data.recipe.turn_obstacle
+
+    @property
+    def can_take_turns(self) -> bool:
+        return not (self.turn_obstacle or self.timed_division.has_shards)
 
     @property
     def has_batch_norm(self) -> bool:

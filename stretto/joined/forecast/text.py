@@ -69,10 +69,22 @@ def _explain_spares(rows: Sequence[RunEstimate]) -> Iterator[str]:
         yield f"Where one machine trains, the others are spares: sharing has a speedup of {max(speedups):.2f} at best."
 
 
+def _explain_turns(profile: ScriptProfile, rows: Sequence[RunEstimate]) -> Iterator[str]:
+    if any(row.has_turns for row in rows):
+        yield "With turns, the script keeps its steps, but the model gets fewer and larger updates."
+    elif profile.turn_obstacle and any(row.trains_alone for row in rows):
+        yield f"The machines cannot take turns, since {profile.turn_obstacle}."
+    if starts := [row.turns_after for row in rows if row.turns_after]:
+        counted = "" if profile.steps_left else " The table is for later steps; --steps N counts all."
+        yield f"Turns begin after step {min(starts):,} at the earliest, or at once with --divide turns.{counted}"
+
+
 def _warn_of_local_steps(profile: ScriptProfile, rows: Sequence[RunEstimate]) -> Iterator[str]:
     if local := [row for row in rows if row.has_local_steps]:
         can_share = any(profile.division_on(row.machines).allows_all_reduce for row in local)
-        remedy = " --strategy allreduce avoids them." if can_share and profile.gradients else ""
+        has_only_turns = profile.timed_division.option == "turns" and profile.is_default
+        options = f"{'--divide turns ' * has_only_turns}--strategy allreduce"
+        remedy = f" {options} avoids them." if can_share and profile.gradients else ""
         yield f"With local steps, a training may end worse, above all a short one at a tuned rate.{remedy}"
 
 
@@ -96,8 +108,9 @@ def list_caveats(profile: ScriptProfile, rows: Sequence[RunEstimate]) -> Iterato
     recipe = profile.last.data.recipe
     if any(row.is_upper_bound for row in rows):
         yield "Not measured, where the speedup has <: a smaller batch. On a GPU, it may take almost as long."
-    if profile.timed_division.has_shards and profile.reason:
+    if profile.timed_division.option != "steps" and profile.reason:
         yield f"The steps cannot be shared, since {explain(profile.reason)}."
+    yield from _explain_turns(profile, rows)
     yield from _warn_of_local_steps(profile, rows)
     if any(division.shrinks_batches for division in divisions) and profile.has_batch_norm:
         yield "With slices, batch norm sees only a part of each batch, as under DDP."

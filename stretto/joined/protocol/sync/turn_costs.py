@@ -49,11 +49,11 @@ class TurnCosts:
 
     @property
     def with_all_reduce(self) -> float:
-        return self.cycle.with_all_reduce * self._cycles_per_step
+        return self.cycle.with_all_reduce * self.cycles_per_step
 
     @property
     def with_local_steps(self) -> float:
-        return self.cycle.with_local_steps * self._cycles_per_step
+        return self.cycle.with_local_steps * self.cycles_per_step
 
     @property
     def prefers_local_steps(self) -> bool:
@@ -66,7 +66,7 @@ class TurnCosts:
         return self.with_local_steps if self.prefers_local_steps else self.with_all_reduce
 
     @property
-    def _cycles_per_step(self) -> float:
+    def cycles_per_step(self) -> float:
         """A step that all machines compute takes as long as a cycle. So does the rest of a cycle that an epoch cuts."""
         if 0 < self.steps_per_epoch < LEAST_STEPS:
             return 1.0
