@@ -91,6 +91,7 @@ class Layer(torch.autograd.Function):
 def test_if_the_host_runs_ahead_each_bucket_leaves_when_the_device_has_finished_it(finished):
     from support import standin
 
+    tiles._FIRST_BUCKET_DIVISOR = 1  # Each layer fills one bucket.
     tiles._MIN_BUCKET_NUMEL = 4096
     rank = OfferingRank([nn.Parameter(torch.randn(80, 64).to(DEVICE)) for _ in range(8)])
     rank.step()

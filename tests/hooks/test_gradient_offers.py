@@ -1,11 +1,14 @@
 """What a rank tells the other machines about its gradients."""
 
+from unittest.mock import patch
+
 import pytest
 import torch
 from support.offering_rank import OfferingRank
 from torch import nn
 
 from stretto.core import native
+from stretto.hooks.script.gradients.compiled_bucket import CompiledBucket
 from stretto.hooks.script.gradients.layout import find_layout
 from stretto.hooks.shared.checksum import Checksums
 
@@ -74,3 +77,27 @@ def test_any_write_through_data_after_an_early_send_counts(rank, edit):
 def test_the_offers_tell_the_usual_number_of_backward_passes_of_recent_steps(rank):
     all_reduces = [rank.step(passes=passes).all_reduces for passes in (1, 1, 9, 1, 1, 1, 1, 1, 4, 4, 4, 4)]
     assert all_reduces == [1] * 11 + [4]
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_a_granted_sum_copies_its_buckets_inside_the_pass_and_again_if_they_change(rank, is_edited):
+    if native.library() is None:
+        pytest.skip(f"the kernels are not in use: {native.why_unused()}")
+    local = OfferingRank(rank.weights, is_local=True)
+    local._controller.all_reduce.is_accumulating = False
+    for _ in range(2):
+        usual = local.step()
+    early = []
+
+    def edit():
+        early.append(write.call_count)
+        for p in local.weights if is_edited else ():
+            p.grad.mul_(2)
+
+    with patch.object(
+        CompiledBucket, "write_exactly", autospec=True, side_effect=CompiledBucket.write_exactly
+    ) as write:
+        offer = local.step(edit=edit)
+    buckets = len(offer.tiles[0])
+    assert early == [buckets - 1] and write.call_count - early[0] == (buckets if is_edited else 1)
+    assert offer.norm == pytest.approx(usual.norm * (1 + is_edited))

@@ -43,6 +43,7 @@ class OfferingRank:
         self._optimizer = torch.optim.SGD(weights)
         training = Mock(deviation=None, **{"recipe.generates": False})
         self._controller = Mock(training=training, interruptible=nullcontext, **{"on_reduced.return_value": 1.0})
+        self._controller.configure_mock(**{"work.summed_steps": 1, "orders.has_whole_steps": False})
         clock = WorkClock()
         clock.now = lambda: self.now
         clock.lap()
@@ -55,7 +56,7 @@ class OfferingRank:
 
     def _follow(self, offer, obey):
         self.offers.append(offer)
-        grant = Grant(offer.global_step, offer.turn, frozenset({0})) if self._is_local else None
+        grant = Grant(offer.global_step, offer.ordinal, frozenset({0})) if self._is_local else None
         if offer.grant:
             return Proceed(factor=1.0, grant=grant)
         for bucket in () if offer.overlap else reversed(range(len(offer.tiles[0]))):
@@ -78,8 +79,8 @@ class OfferingRank:
         self._step += 1
         self.written = []
         self._optimizer.zero_grad()
-        for turn in range(passes):
-            contribution = Contribution(self._step, turn, weight=1.0, fraction=1.0)
+        for ordinal in range(passes):
+            contribution = Contribution(self._step, ordinal, weight=1.0, fraction=1.0)
             self._controller.work.foresee_contribution.return_value = contribution
             self._controller.contribute.return_value = contribution
             self._exchange.begin_backward()

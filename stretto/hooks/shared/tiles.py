@@ -28,6 +28,7 @@ _MAX_COLUMNS: Final = 1 << 19
 _ALIGNMENT: Final = 8
 # One bucket travels while the next is encoded. A bucket also bounds the memory that encoding takes on a GPU.
 BUCKETS: Final = 8
+_FIRST_BUCKET_DIVISOR: Final = 8
 _MIN_BUCKET_NUMEL: Final = 1 << 19
 _MAX_BUCKET_NUMEL: Final = 1 << 23
 
@@ -117,12 +118,16 @@ def cut(shape: Sequence[int]) -> list[Tiles]:
 def divide(all_tiles: Sequence[Tiles], parts: int) -> list[tuple[Tiles, ...]]:
     """Return consecutive parts with about equally many elements. Some may be empty."""
     total = sum(tiles.numel for tiles in all_tiles)
-    found: list[list[Tiles]] = [[] for _ in range(parts)]
+    return _divide_at(all_tiles, [total * number // parts for number in range(1, parts + 1)])
+
+
+def _divide_at(all_tiles: Sequence[Tiles], ends: Sequence[int]) -> list[tuple[Tiles, ...]]:
+    found: list[list[Tiles]] = [[] for _ in ends]
     start = 0
     for tiles in all_tiles:
         taken = 0
-        for number, part in enumerate(found, 1):
-            stop = min(tiles.count, round((total * number // parts - start) / tiles.tile_numel))
+        for end, part in zip(ends, found, strict=True):
+            stop = min(tiles.count, round((end - start) / tiles.tile_numel))
             if stop > taken:
                 part.append(replace(tiles, count=stop - taken))
                 taken = stop
@@ -138,6 +143,11 @@ def lay_out(parts: Iterable[tuple[Tiles, ...]], precision: Precision) -> Iterato
 
 
 def divide_into_buckets(all_tiles: Sequence[Tiles]) -> TileLayout:
+    """The first bucket is smaller, as far as the others have room, since no backward pass can hide it."""
     numel = sum(tiles.numel for tiles in all_tiles)
     count = max(-(-numel // _MAX_BUCKET_NUMEL), min(BUCKETS, numel // _MIN_BUCKET_NUMEL))
-    return tuple(filter(None, divide(all_tiles, count)))
+    if count < BUCKETS:
+        return tuple(filter(None, divide(all_tiles, count)))
+    first = max(numel // count // _FIRST_BUCKET_DIVISOR, numel - (count - 1) * _MAX_BUCKET_NUMEL)
+    ends = [first + (numel - first) * number // (count - 1) for number in range(count)]
+    return tuple(filter(None, _divide_at(all_tiles, ends)))
