@@ -7,11 +7,14 @@ import random
 import re
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Final
+from unittest.mock import patch
 
 from stretto.errors import Disagreement, TurnedAway
+from stretto.joined.protocol import trade_offs
 from stretto.joined.protocol.attendance import LAST_PATIENCE_SECONDS
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.start import CommandFailed
@@ -25,7 +28,7 @@ from stretto.simulation.joined.last_lines import check_last_lines
 from stretto.simulation.joined.machine import SimulatedMachine
 from stretto.simulation.joined.observer import Observer
 from stretto.simulation.joined.script import KILLED
-from stretto.simulation.joined.training import ToyTraining, draw_default_training, draw_shared_training, draw_training
+from stretto.simulation.joined.training import ToyTraining, draw_default_training, draw_shared_training, draw_training, draw_training_with_turns
 from stretto.simulation.process import SimulatedProcess
 from stretto.strategies import local_sgd
 
@@ -55,6 +58,8 @@ class JoinedCluster(SimulatedCluster):
         draw = draw_shared_training if shares_steps else draw_training
         if shares_steps and seed % 4 == 2:
             draw = draw_default_training
+        elif shares_steps and seed % 4 == 0:
+            draw = draw_training_with_turns
         self.observer = Observer(training or draw(random.Random(f"training {seed}"), size, JOINED_SECONDS))
         self.files = defaultdict[int, Files](Files)
         """By label."""
@@ -66,6 +71,12 @@ class JoinedCluster(SimulatedCluster):
     @property
     def machines(self) -> dict[SimulatedProcess, SimulatedMachine]:
         return {a: a.trainer for a in self.agents if isinstance(a, SimulatedAgent) and a.trainer is not None}
+
+    def run(self) -> None:
+        toy = self.observer.training.shared
+        first_turn = toy.first_turn if toy else 0
+        with patch.object(trade_offs, "find_first_turn", lambda *_: first_turn) if first_turn else nullcontext():
+            super().run()
 
     def _make_agent(self, uid: int, label: int, vote: Vote | None) -> SimulatedProcess:
         return SimulatedAgent(self, uid, label, vote, partial(SimulatedMachine, self.observer, self.files))
@@ -79,7 +90,7 @@ class JoinedCluster(SimulatedCluster):
             self._departed.discard(process.label)
             self._restart(process.label)
         elif fault.kind == "blackout":
-            self._cut_power()
+            self._cut_power(fault.pieces or self.size)
         elif fault.kind == "late":
             self._kill(process)
             self.agents[0].membership_event("begin_without", process.label)
@@ -93,13 +104,15 @@ class JoinedCluster(SimulatedCluster):
         elif process.alive and process in self.machines:
             self._hit_script(self.machines[process], fault)
 
-    def _cut_power(self) -> None:
-        """The supervisors of the hosts begin a new membership then."""
+    def _cut_power(self, size: int) -> None:
+        """The supervisors of so many hosts begin a new membership then."""
         processes = [process for process in self.agents if process.alive]
         if not any(process.finished for process in self.agents):
             for process in processes:
                 self._kill(process, silently=True)
             self.agents = []
+            self.size = size
+            self.observer.on_new_start(size)
             self._saved_votes = {}
             self.invariants = Invariants(self._handovers, may_split=self.min_agents is not None)
             disks = [self.files[label] for label in range(self.size)]

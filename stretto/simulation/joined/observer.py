@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
@@ -49,6 +50,9 @@ class Observer:
         self.has_dropped_run = False
         self._by_machine: dict[str, list[Snapshot]] = {}
         self._sent = np.zeros((COUNTING, training.cells), bool)
+
+    def on_new_start(self, machines: int) -> None:
+        self.training = replace(self.training, shares=(self.training.shares + (0,) * machines)[:machines])
 
     def on_dropped_run(self) -> None:
         self.has_dropped_run = True

@@ -17,6 +17,7 @@ from stretto.simulation.joined.training import COUNTING, ROUNDING, ToySteps
 ONE_MACHINE: Final = "so the model is that of one machine"
 ROUNDED: Final = "so the training is that of one machine with rounded gradients"
 UNDIVIDED: Final = "one machine has made"
+ALL_REDUCED_TURNS: Final = "one machine: the machines took turns"
 _ROUGH: Final = "some samples replaced others"
 
 
@@ -32,6 +33,8 @@ def check_shared_steps(text: str, observer: Observer, final: ToyCommand, toy: To
     is_undivided = UNDIVIDED in text and "not quite" not in line[0]
     if (is_undivided or ONE_MACHINE in text or ROUNDED in text) and not observer.has_begun_anew:
         _check_model_of_one_machine(observer, final, toy)
+    elif not faults and ALL_REDUCED_TURNS in text:
+        _check_factors("the machines have all-reduced their turns, but", observer, final)
     if not faults and (deviation := observer.snapshots[-1].state.all_reduce.deviation):
         raise InvariantError(f"nothing has failed, but the run has found {deviation.cause.name}")
     if UNDIVIDED in text and not is_undivided:  # That line names the flaw, and has no tally.
@@ -48,9 +51,10 @@ def count_samples(observer: Observer, toy: ToySteps, has_cell: NDArray[np.bool_]
     """Return how many of these cells have each sample, with a row for each step."""
     training = observer.training
     counts = np.zeros((training.epochs, training.batches[0], toy.samples), int)
+    common = np.zeros_like(counts)
     for step in (observer.steps[cell] for cell in np.flatnonzero(has_cell)):
-        counts[step.epoch, step.batch, list(step.samples)] += 1
-    return counts.reshape(-1, toy.samples)
+        (common if step.is_common else counts)[step.epoch, step.batch, list(step.samples)] += 1
+    return (counts + (common > 0)).reshape(-1, toy.samples)
 
 
 def _check_model_of_one_machine(observer: Observer, final: ToyCommand, toy: ToySteps) -> None:
@@ -59,15 +63,19 @@ def _check_model_of_one_machine(observer: Observer, final: ToyCommand, toy: ToyS
     counts = count_samples(observer, toy, has_cell)
     if (wrong := (counts != 1).any(1)).any():
         raise InvariantError(f"{claim} it has the samples of step {wrong.argmax() + 1} {counts[wrong][0]} times")
-    errors = abs(final.weights[:-1] - has_cell) > ROUNDING
-    if errors.any():
-        cause = "factor" if errors[:COUNTING].any() else "optimizer state"
-        raise InvariantError(f"{claim} {observer.steps[errors.any(0).argmax()]} was applied with a wrong {cause}")
+    _check_factors(claim, observer, final)
     earlier: dict[tuple[int, int], int] = {}
     steps = sorted((observer.steps[cell] for cell in np.flatnonzero(has_cell)), key=lambda x: (x.epoch, x.batch))
     for number, step in enumerate(steps):
         if earlier.setdefault((step.epoch, step.batch), number) != step.basis:
             raise InvariantError(f"{claim} {step} was computed with other weights")
+
+
+def _check_factors(claim: str, observer: Observer, final: ToyCommand) -> None:
+    errors = abs(final.weights[:-1] - (final.weights[0] > ROUNDING)) > ROUNDING
+    if errors.any():
+        cause = "factor" if errors[:COUNTING].any() else "optimizer state"
+        raise InvariantError(f"{claim} {observer.steps[errors.any(0).argmax()]} was applied with a wrong {cause}")
 
 
 def _check_tally(said: float, observer: Observer, final: ToyCommand, toy: ToySteps, faults: int) -> None:

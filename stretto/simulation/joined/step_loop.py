@@ -1,4 +1,4 @@
-"""The loop of a toy command whose machines share each step. It stands for a script, its framework and PyTorch.
+"""The loop of a toy command with shared steps or turns. It stands for a script, its framework and PyTorch.
 
 The real controller decides what it computes, scales, applies and saves. A gradient is only a size here: 1 for a mean
 over any samples. Its cell gets the ratio of that size to the right one, so any wrong factor shows in the weights.
@@ -7,10 +7,8 @@ over any samples. Its cell gets the ratio of that size to the right one, so any 
 from __future__ import annotations
 
 import zlib
-from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
-from statistics import fmean
 from typing import Final
 
 import numpy as np
@@ -19,18 +17,18 @@ from stretto.hooks.messages.data import DataState, Reading
 from stretto.hooks.messages.gradients import Gradients, Overlap
 from stretto.hooks.messages.rounds import StepParts, Work
 from stretto.hooks.shared.assignments import StepAssignment
+from stretto.hooks.shared.cycles import COMMON_STEPS, LEAST_STEPS, Turn, find_cycle, find_turn
 from stretto.hooks.shared.tiles import Precision
 from stretto.hooks.step.values import EpochProgress
 from stretto.joined.protocol.status import Effort, Report
 from stretto.simulation.joined import buckets
 from stretto.simulation.joined.command import PARAMETERS, START_SECONDS, Pauses, ToyCommand
 from stretto.simulation.joined.disk import Checkpoint
+from stretto.simulation.joined.step_clock import StepClock
 from stretto.simulation.joined.training import COUNTING, ROUNDING, Step, ToySteps
 
 _CHANGES_EVERY: Final = 11
 _LATE_EVERY: Final = 13
-_MEASURED_STEPS: Final = 8
-_TIMED_STEPS: Final = 3
 
 
 class StepLoop:
@@ -42,7 +40,7 @@ class StepLoop:
         self._all_steps = steps
         self._toy = toy
         self._size = self._training.batches[0]
-        self._recipe = replace(toy.recipe, is_mean=True, steps=toy.planned_steps)
+        self._recipe = replace(toy.recipe, is_mean=not toy.recipe.loss_obstacle, steps=toy.planned_steps)
         self._controller = command.controller
         self._controller.training.adopt_recipe(toy.recipe, has_told_length=False)
         self._controller.training.end_first_steps(self._recipe, has_told_length=False)
@@ -53,10 +51,8 @@ class StepLoop:
         self._loaded: dict[int, StepAssignment | None] = {}
         """By step, the assignment by which the loader has cut its slices; None for whole batches."""
         self._sizes: dict[int, float] = {}
-        """By cell, the sizes of the gradients that this step has accumulated."""
-        self._work = deque[Work](maxlen=_MEASURED_STEPS)
-        self._is_work_whole = False
-        self._working = 0.0
+        """By cell, the sizes of the gradients that the next update gets."""
+        self._clock = StepClock()
         weights = command.weights[:-1]
         self._origin: tuple[float, ...] = 0, zlib.crc32(weights.tobytes()), float(weights.sum()), 1.0
 
@@ -76,14 +72,17 @@ class StepLoop:
         if has_framework:
             controller.announce_step(step, needs_full_sync=ends_epoch or saves)
         self._load(step)
+        controller.orders.set_turn(self._find_turn(step))
         if controller.orders.is_fast_forwarding:
-            self._work.clear()
+            self._clock.clear()
+            self._sizes = {}
             yield self._toy.fast_forward_seconds
         else:
             yield from self._train(step)
         if controller.orders.may_update(PARAMETERS):
             self._update(step)
         self._command.end_step(EpochProgress(self._size, may_have_ended=ends_epoch))
+        controller.orders.set_turn(None)
         if controller.syncs.is_due:
             yield from self._sync()
         if (ends_epoch or (saves and has_framework)) and controller.syncs.is_due_before_save:
@@ -113,18 +112,26 @@ class StepLoop:
     def _find_assignment(self, step: int) -> StepAssignment:
         return self._controller.orders.assignment_for(step, self._recipe.micro_batches)
 
-    def _time_step(self) -> float:
+    def _find_turn(self, step: int) -> Turn | None:
+        """All machines compute the first steps of an epoch, and the last one."""
+        if (assignment := self._controller.orders.find_turns(step)) is None or self._size < LEAST_STEPS:
+            return None
+        end_of_epoch = step + -step % self._size
+        whole = find_cycle(assignment, step)
+        cycle = range(max(whole.start, end_of_epoch - self._size + COMMON_STEPS), min(whole.stop, end_of_epoch))
+        return find_turn(assignment, self._command.machine, step, cycle) if step in cycle else None
+
+    def _time_step(self, step: int) -> float:
         """Return the seconds of the step in progress, and note them as the clock of a real rank does."""
         work = self._controller.work
-        is_whole = work.is_whole and self._controller.syncs.has_synced
-        if is_whole != self._is_work_whole:
-            self._is_work_whole = is_whole
-            self._work.clear()
-        workload = work.workload or 1.0
-        least = self._toy.least_work / self._recipe.micro_batches
+        workload = 0.0 if work.is_idle else work.workload or 1.0
+        least = self._toy.idle_work if work.is_idle else self._toy.least_work / self._recipe.micro_batches
         seconds = max(workload, least) * self._seconds_alone
-        self._work.append(Work(workload, seconds))
-        self._working += seconds
+        self._clock.add(
+            Work(workload, seconds),
+            is_whole=work.is_whole and self._controller.syncs.has_synced,
+            has_turns=self._controller.orders.find_turns(step) is not None,
+        )
         return seconds
 
     def _train(self, step: int) -> Pauses:
@@ -136,50 +143,69 @@ class StepLoop:
         else:
             counted = self._find_assignment(step).micro_batches
             indices = [0]
-        yield self._time_step()
-        self._sizes = {}
+        yield self._time_step(step)
         self._add_cell(step, counted, sum(self._backward(step, index) for index in indices))
         if controller.after_backward():
             yield from self._all_reduce(step)
         else:
             self._fill_gradient(controller.finish_locally(), is_summand=False)
+        if not controller.all_reduce.skips_update:
+            self._sizes = {}
+            self._clock.lap()
 
     def _backward(self, step: int, index: int) -> float:
         """Return the size of a micro-batch's gradient. Its loss is a mean, divided by the number of micro-batches."""
-        sliced = len(self._slice(step, index)) / self._recipe.batch_size if self._is_sliced else None
+        is_sliced = self._controller.orders.division.cut is not None
+        sliced = len(self._slice(step, index)) / self._recipe.batch_size if is_sliced else None
         if self._recipe.framework:
             self._controller.work.begin_micro_batch(sliced)
         return self._controller.work.loss_scale(sliced) / self._recipe.micro_batches
 
     def _add_cell(self, step: int, indices: Sequence[int], size: float) -> None:
         command = self._command
+        orders = self._controller.orders
+        turn = orders.turn
+        if (batch := step if turn is None else turn.batch) is None:
+            return
+        if orders.fast_forwards(batch):  # The loader has dropped it.
+            batch = step
         cell = len(self._all_steps)
         samples = tuple(index * self._recipe.batch_size + n for index in indices for n in self._slice(step, index))
         basis = int(np.count_nonzero(command.weights[0] > ROUNDING))
-        self._all_steps.append(Step(command.machine, *divmod(step - 1, self._size), samples, basis))
+        is_common = orders.has_whole_steps and turn is None
+        self._all_steps.append(Step(command.machine, *divmod(batch - 1, self._size), samples, basis, is_common))
         command.cells.append(cell)
         self._sizes[cell] = size if np.isfinite(command.weights[0]).all() else np.nan
 
     def _fill_gradient(self, factor: float, *, is_summand: bool) -> None:
-        """A summand of an all-reduce must be as large as its fraction of the step's samples, and else have size 1."""
+        """A summand of an all-reduce must be as large as its fraction of the samples, and else have size 1."""
         gradient = self._command.gradient
         gradient[:] = 0
         for cell, size in self._sizes.items():
-            right = len(self._all_steps[cell].samples) / self._toy.samples if is_summand else 1.0
+            right = self._find_fraction(self._all_steps[cell]) if is_summand else 1.0
             gradient[cell] = size * factor / right if right else 1 + size * factor
+
+    def _find_fraction(self, step: Step) -> float:
+        orders = self._controller.orders
+        if step.is_common:
+            return orders.usual_fraction
+        return len(step.samples) / self._toy.samples / (1 if orders.turn is None else orders.turn.length)
 
     def _update(self, step: int) -> None:
         command = self._command
         command.optimizer_state += 1
+        if self._controller.all_reduce.skips_update:
+            return
         command.weights[:COUNTING] += command.gradient
         command.weights[COUNTING] += command.gradient * command.optimizer_state / step
-        command.weights[-1, command.cells[-1]] += self._training.has_buffer
+        command.weights[-1, command.cells[-1:]] += self._training.has_buffer
 
     def _slice(self, step: int, batch: int) -> range:
         """Of a whole batch that several machines compute, each one's cell stands for its part."""
         size = self._recipe.batch_size
         number = (step - 1) % self._size * self._recipe.micro_batches + batch
-        cut = self._controller.division.cut
+        cut = self._controller.orders.division.cut
+        assert cut or not (self._is_sliced and self._loaded[step]), f"step {step} has turns, but its batch was sliced"
         return (
             range(size) if cut is None else cut(self._loaded[step] or self._find_assignment(step), size, size, number)
         )
@@ -187,7 +213,7 @@ class StepLoop:
     def _all_reduce(self, step: int) -> Pauses:
         command = self._command
         controller = self._controller
-        seconds = self._work[-1].seconds
+        seconds = self._clock.lap()
         tiles = (self._training.tiles,)
         overlap = None
         sends_early = self._toy.sends_early and not (self._origin or command.grants.has_grant(tiles))
@@ -205,6 +231,9 @@ class StepLoop:
             offer = offered.to_message(
                 norm=sum(self._sizes.values()), tiles=tiles, overlap=overlap, origin=self._origin, seconds=seconds
             )
+            if controller.orders.has_whole_steps:
+                turn = controller.orders.turn
+                offer = replace(offer, is_whole=True) if turn is None else replace(offer, steps=turn.length)
             yield from self._offer(replace(offer, can_go_alone=self._has_first_batches))
             factor = controller.on_reduced(offered, command.answer)
             if not (indices := command.answer.recompute):
@@ -240,16 +269,14 @@ class StepLoop:
         grants.accept(command.answer.grant, offer.tiles)
 
     def _sync(self, *, before_save: bool = False) -> Pauses:
-        seconds = fmean([x.seconds for x in self._work] or [self._toy.fast_forward_seconds])
         command = self._command
-        is_timed = self._is_work_whole and len(self._work) >= _TIMED_STEPS
         report = Report(
             steps=command.new_steps,
-            step_seconds=seconds,
-            effort=Effort(command.global_step - command.start.global_step, self._working, command.waited),
-            whole_seconds=fmean(x.seconds / x.fraction for x in self._work) if is_timed else 0.0,
+            step_seconds=self._clock.step_seconds or self._toy.fast_forward_seconds,
+            effort=Effort(command.global_step - command.start.global_step, self._clock.working, command.waited),
+            whole_seconds=self._clock.whole_seconds,
             data=self._describe_data(),
-            work=Work(fmean(x.fraction for x in self._work), seconds) if len(self._work) == _MEASURED_STEPS else None,
+            work=self._clock.describe(),
             parts=StepParts(self._seconds_alone, 0.0),
         )
         return command.arrive(report, self._training.slots, before_save=before_save)
@@ -257,12 +284,13 @@ class StepLoop:
     def _describe_data(self) -> DataState:
         (epoch, before) = divmod(self._command.global_step - 1, self._size)
         samples = self._toy.samples
+        has_obstacle = 0 < self._toy.obstacle_at <= self._command.global_step
         return DataState(
             is_divided=True,
             steps_per_epoch=self._size,
             reading=Reading(epoch=epoch, position=(before + 1) * samples, size=self._size * samples, order=str(epoch)),
             division=self._controller.division.name,
-            recipe=self._recipe,
+            recipe=replace(self._recipe, turn_obstacle="the toy has changed") if has_obstacle else self._recipe,
             read_ahead=self._read_ahead,
         )
 

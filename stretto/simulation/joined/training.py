@@ -36,6 +36,7 @@ class Step(NamedTuple):
     Attributes:
         samples: of a shared step, by their numbers in that step.
         basis: how many cells the weights had, with which these samples were computed.
+        is_common: whether all machines compute this batch, as at the ends of an epoch with turns.
     """
 
     machine: int
@@ -43,6 +44,7 @@ class Step(NamedTuple):
     batch: int
     samples: tuple[int, ...] = ()
     basis: int = 0
+    is_common: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,6 +63,9 @@ class ToySteps:
         may_train_alone: whether the run may leave machines out. A plain loop then has whole first batches.
         least_work: the part of a whole step's time that even the smallest slice takes.
         is_probed: whether its gradients are so large that the machines probe their link before the first all-reduce.
+        idle_work: the part of a whole step's time that another machine's turn takes.
+        obstacle_at: the step from which on it cannot take turns; 0 for none. Its recipe may rule them out at once.
+        first_turn: the step after which the default may take turns, since the real rule needs long runs; 0 keeps that.
     """
 
     recipe: Recipe
@@ -76,6 +81,9 @@ class ToySteps:
     may_train_alone: bool = False
     least_work: float = 0.0
     is_probed: bool = False
+    idle_work: float = 0.01
+    obstacle_at: int = 0
+    first_turn: int = 0
 
     @property
     def samples(self) -> int:
@@ -219,6 +227,40 @@ def draw_default_training(rng: random.Random, machines: int, seconds: float) -> 
             divide="auto",
             least_work=rng.choice((0.0, 1.0, 1.0)),
             planned_steps=rng.choice((steps, 1000, 1_000_000)),
+        ),
+    )
+
+
+def draw_training_with_turns(rng: random.Random, machines: int, seconds: float) -> ToyTraining:
+    """The same with ``--divide turns``, or with a default that soon may take turns."""
+    is_default = rng.random() < 0.5
+    strategy = None if is_default else rng.choices((None, ALLREDUCE, "local_sgd(8)"), (7, 2, 1))[0]
+    steps = rng.randint(24, 48) * min(machines, _MAX_COPIES)
+    epochs = rng.randint(1, 3)
+    speeds = [rng.choice((1, 2, 4)) for _ in range(machines)] if rng.random() < 0.5 else [1] * machines
+    shared = _draw_steps(rng, machines, seconds / steps, may_hide=False)
+    recipe = replace(shared.recipe, turn_obstacle="")
+    if rng.random() < 0.4:
+        recipe = replace(recipe, micro_batches=1, loss_obstacle="the toy compares its samples")
+    return ToyTraining(
+        shares=tuple(speeds) if rng.random() < 0.1 else (0,) * machines,
+        batches=(steps // epochs,) * machines,
+        step_seconds=tuple(seconds / steps * sum(speeds) / speed for speed in speeds),
+        epochs=epochs,
+        is_exact=strategy is not None or rng.random() < 0.85,
+        strategy=strategy,
+        has_buffer=rng.random() < 0.15,
+        saves_every=rng.choice((0, 0, 7, 25)),
+        shared=replace(
+            shared,
+            recipe=recipe,
+            divide="auto" if is_default else "turns",
+            may_train_alone=is_default,
+            is_local=machines <= _MAX_COPIES and rng.random() < 0.2,
+            least_work=rng.choice((0.8, 1.0)) * recipe.micro_batches,
+            idle_work=rng.choice((0.01, 0.01, 0.01, 1.0)),
+            obstacle_at=rng.choice((0, 0, 0, 2 * steps // 3)),
+            first_turn=rng.choice((4, 16)),
         ),
     )
 
