@@ -470,7 +470,7 @@ def _count_all_reduce(state: RunState, event: StepReduced) -> RunState:
     if event.step != own.step and own.rounds:
         count = own.rounded_steps.get(own.bits, 0) + event.steps
         own = replace(own, rounded_steps=own.rounded_steps | {own.bits: count})
-    own = replace(own, step=event.step, all_reduces=event.all_reduces)
+    own = replace(own, step=event.step, covered_steps=event.steps, all_reduces=event.all_reduces)
     # A step with several backward passes has several all-reduces, but lacks its samples only once.
     if event.fraction == 1 or event.step == own.short_step:
         return replace(state, all_reduce=own)

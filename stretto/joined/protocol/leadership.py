@@ -162,7 +162,7 @@ def _find_next_wait(status: Status, state: RunState) -> int:
         return status.gradients.global_step - 1
     if status.question is not None:
         return status.question.global_step
-    return status.global_step + status.is_released * state.cadence.stride
+    return state.find_next_round(status.global_step) if status.is_released else status.global_step
 
 
 def _decide(state: RunState, machine: int, wishes: Sequence[Decision], step: int) -> RunState:

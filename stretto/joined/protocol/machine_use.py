@@ -34,6 +34,7 @@ class StepTimes(Struct, frozen=True, kw_only=True):
     Attributes:
         whole: by machine, if it computes all of the step.
         timed_at: the step in which that was measured.
+        slowness: for machines that were far slower than another one, by what factor. It outlasts their scripts.
         computing: the fraction of this time that the busiest of so many ``workers`` has needed for its part.
         shared: with all waits, in the latest windows.
         lost: the sum of what shared steps have lately taken longer than whole ones.
@@ -43,6 +44,7 @@ class StepTimes(Struct, frozen=True, kw_only=True):
 
     whole: dict[int, float] = {}
     timed_at: int = 0
+    slowness: dict[int, float] = {}
     computing: float = 0.0
     workers: int = 0
     shared: tuple[float, ...] = ()
@@ -76,7 +78,7 @@ class MachineUse(Struct, frozen=True, kw_only=True):
         avoids_local_steps: whether those would gain too little over one machine.
         takes_turns: whether the machines that are ready get turns.
         before_turns: the time of a step without them, as a fraction of that on one machine.
-        avoids_turns_until: the step before which they are not tried again.
+        failed_turns, avoids_turns_until: how often they were given up, and the step before which they stay so.
         failed_at: the step in which a trainer's script has last failed for good.
     """
 
@@ -91,6 +93,7 @@ class MachineUse(Struct, frozen=True, kw_only=True):
     avoids_local_steps: bool = False
     takes_turns: bool = False
     before_turns: float = 1.0
+    failed_turns: int = 0
     avoids_turns_until: int = 0
     failed_at: int = -1
     times: StepTimes = StepTimes()

@@ -170,6 +170,10 @@ class RunState(Struct, frozen=True, kw_only=True):
     def of(self, machine: int | None) -> ReplicaProgress:
         return ReplicaProgress() if machine is None else self.replicas.get(machine, ReplicaProgress())
 
+    def find_next_round(self, step: int) -> int:
+        """Return the step up to which a script trains on while the partial round of this step is made."""
+        return self.sharing.end_of_cycle(step + self.sharing.count_steps(self.cadence.stride))
+
     def ages_of(self, fragments: int) -> tuple[int, ...]:
         """Return the ages of this number of fragments. They begin at 0 when the model is divided anew."""
         return self.ages if len(self.ages) == fragments else (0,) * fragments

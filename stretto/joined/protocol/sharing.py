@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
+
 from msgspec import Struct
 
-from stretto.hooks.shared.assignments import Assignment
+from stretto.hooks.shared.assignments import Assignment, assignment_at
 from stretto.hooks.shared.reasons import Reason
 from stretto.hooks.shared.tiles import EXACT
 
@@ -29,6 +31,7 @@ class Sharing(Struct, frozen=True, kw_only=True):
         had_other_data: whether a script has had another order, or another count of the steps.
         has_own_loop: whether the script's own code sees each machine's losses and batches, and may decide by them.
         turns_since: the step in which the machines have first taken turns.
+        pending_steps: how many steps before the latest round were still waiting for the update of their cycle.
     """
 
     assignments: tuple[Assignment, ...] = ()
@@ -47,6 +50,7 @@ class Sharing(Struct, frozen=True, kw_only=True):
     had_other_data: bool = False
     has_own_loop: bool = False
     turns_since: int | None = None
+    pending_steps: int = 0
 
     @property
     def has_turns(self) -> bool:
@@ -55,8 +59,25 @@ class Sharing(Struct, frozen=True, kw_only=True):
 
     @property
     def cycle_length(self) -> int:
-        """The steps in which each machine of the newest assignment computes at least once. Intervals count in these."""
+        """The steps in which each machine of the newest assignment computes at least once."""
         return self.assignments[-1].cycle_length if self.assignments else 1
+
+    @property
+    def steps_per_turn(self) -> float:
+        """The steps for each one that the busiest machine computes. Intervals count the latter."""
+        return self.cycle_length / self.most_turns
+
+    @property
+    def most_turns(self) -> int:
+        return max(self.assignments[-1].turns) if self.has_turns else 1
+
+    def count_steps(self, turns: int) -> int:
+        """Return the steps in which the busiest machine computes so many."""
+        return math.ceil(turns * self.cycle_length / self.most_turns)
+
+    def end_of_cycle(self, step: int) -> int:
+        """Return the last step of this one's cycle. Regular rounds follow such steps."""
+        return assignment_at(self.assignments, step).round_up(step + 1) - 1 if self.assignments else step
 
     def work(self, machine: int, after: int, until: int) -> float:
         """Return the sum of a machine's fractions of these steps."""
@@ -105,7 +126,7 @@ class AllReduceState(Struct, frozen=True, kw_only=True):
         local_steps, returns: the local steps before the latest return to the all-reduce, and the number of returns.
         deviation: the first reason why the model is not the one that the script trains alone.
         optimizers_differ: whether the replicas may have different optimizer states.
-        step: the latest step with an all-reduce.
+        step, covered_steps: the latest step with an all-reduce, and how many steps that stood for.
         all_reduces: the usual all-reduces of a recent step. A plain loop has one for each backward pass.
         short_step: the latest step that lacked some of its samples.
         usual_norm: the largest norm of a trusted contribution lately.
@@ -128,6 +149,7 @@ class AllReduceState(Struct, frozen=True, kw_only=True):
     deviation: Reason | None = None
     optimizers_differ: bool = False
     step: int = 0
+    covered_steps: int = 1
     all_reduces: int = 1
     short_step: int = 0
     usual_norm: float = 0.0

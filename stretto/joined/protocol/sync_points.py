@@ -179,7 +179,7 @@ class SyncPoints:
         own = state.of(self.script.machine)
         if self.report.is_first or self.report.needs_full_sync:
             self._credit = 0.0 if self.report.needs_full_sync else self.report.steps * (own.pace - 1)
-        self.resume(state, steps * own.steps_per_step * state.sharing.cycle_length)
+        self.resume(state, state.sharing.count_steps(steps) * own.steps_per_step)
         self.is_released = True
 
     def end_round(self, state: RunState, steps: int, *, has_shared_weights: bool) -> None:

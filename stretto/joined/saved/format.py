@@ -125,6 +125,7 @@ class SavedSharing(Struct, frozen=True):
     seeds: dict[int, tuple[int, int]] = {}
     had_other_data: bool = field(default=False, name="is_rough")
     turns_since: int | None = None
+    pending_steps: int = 0
 
 
 class SavedTiming(Struct):

@@ -148,6 +148,7 @@ def _from_saved(value: Any) -> Any:
         # A resumed run finds these anew.
         given |= {
             "bits": 0,
+            "covered_steps": 1,
             "seconds": {},
             "timings": (),
             "roundings": 0,

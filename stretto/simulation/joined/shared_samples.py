@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from typing import Final
 
 import numpy as np
@@ -63,7 +64,8 @@ def _check_model_of_one_machine(observer: Observer, final: ToyCommand, toy: ToyS
     counts = count_samples(observer, toy, has_cell)
     if (wrong := (counts != 1).any(1)).any():
         raise InvariantError(f"{claim} it has the samples of step {wrong.argmax() + 1} {counts[wrong][0]} times")
-    _check_factors(claim, observer, final)
+    # After a loss, the other copies of a common batch count more.
+    _check_factors(claim, observer, final, ignored=[n for n, step in enumerate(observer.steps) if step.is_common])
     earlier: dict[tuple[int, int], int] = {}
     steps = sorted((observer.steps[cell] for cell in np.flatnonzero(has_cell)), key=lambda x: (x.epoch, x.batch))
     for number, step in enumerate(steps):
@@ -71,8 +73,9 @@ def _check_model_of_one_machine(observer: Observer, final: ToyCommand, toy: ToyS
             raise InvariantError(f"{claim} {step} was computed with other weights")
 
 
-def _check_factors(claim: str, observer: Observer, final: ToyCommand) -> None:
+def _check_factors(claim: str, observer: Observer, final: ToyCommand, ignored: Sequence[int] = ()) -> None:
     errors = abs(final.weights[:-1] - (final.weights[0] > ROUNDING)) > ROUNDING
+    errors[:, list(ignored)] = False
     if errors.any():
         cause = "factor" if errors[:COUNTING].any() else "optimizer state"
         raise InvariantError(f"{claim} {observer.steps[errors.any(0).argmax()]} was applied with a wrong {cause}")
@@ -87,7 +90,7 @@ def _check_tally(said: float, observer: Observer, final: ToyCommand, toy: ToySte
     missed = (counts == 0).sum() / toy.samples
     gaps = np.flatnonzero((counts == 0).any(1)) + 1
     rounding = faults * 2 / max(2, toy.recipe.micro_batches) if said else 0
-    interval = max(x.state.cadence.interval for x in observer.snapshots) + MIN_OUTER_STEPS
+    interval = max(x.state.sharing.count_steps(x.state.cadence.interval + MIN_OUTER_STEPS) for x in observer.snapshots)
     if not missed - rounding <= said <= missed + faults * interval:
         raise InvariantError(
             f"the tally has missed {said:.2f} steps, but the final model lacks {missed:.2f}, in {gaps}"

@@ -28,10 +28,11 @@ class Assigner:
     active: set[int]
     is_synchronous: bool
 
-    def assign(self, global_step: int, delay: int) -> Sharing:
-        """Balance the work. A new assignment begins beyond all steps that scripts make or load before they get it."""
+    def assign(self, global_step: int, reached: int) -> Sharing:
+        """Balance the work. A new assignment begins beyond what the scripts have ``reached`` and loaded by then."""
         sharing = self.state.sharing
-        sharing = replace(sharing, speeds=update_speeds(sharing.speeds, self.ready, global_step))
+        measured = update_speeds(sharing.speeds, self.ready, global_step, takes_turns=self.state.use.takes_turns)
+        sharing = replace(sharing, speeds=measured)
         speeds = {machine: speed for machine, (speed, _) in sharing.speeds.items()}
         newest = sharing.assignments[-1]
         if self.state.use.takes_turns:
@@ -40,14 +41,12 @@ class Assigner:
             wanted = Assignment(newest.start, self._balance(speeds), self.state.use.needs_timing)
         if wanted == newest:
             return sharing
-        earliest = global_step + 1 + delay + self._count_lead(wanted)
+        earliest = reached + 1 + self._count_lead(wanted, reached)
         start = assignment_at(sharing.assignments, earliest).round_up(earliest)
         earlier = (assignment for assignment in sharing.assignments if assignment.start < start)
-        return replace(
-            sharing,
-            assignments=(*earlier, dataclasses.replace(wanted, start=start)),
-            turns_since=sharing.turns_since or (start if wanted.turns else None),
-        )
+        if sharing.turns_since is None or sharing.turns_since >= start:
+            sharing = replace(sharing, turns_since=start if wanted.turns else None)
+        return replace(sharing, assignments=(*earlier, dataclasses.replace(wanted, start=start)))
 
     def _balance(self, speeds: Mapping[int, float]) -> tuple[float, ...]:
         config = self.config
@@ -89,13 +88,16 @@ class Assigner:
         has_later = any(other.is_behind or other.admitted_at > since for other in others)
         return state.leader if state.sharing.has_own_loop and has_later else None
 
-    def _count_lead(self, wanted: Assignment) -> int:
+    def _count_lead(self, wanted: Assignment, step: int) -> int:
         """Return the steps whose batches the loaders may have cut or chosen already."""
         use = self.state.use
-        has_turns = self.state.sharing.has_turns
+        assignments = self.state.sharing.assignments
+        coming = assignments[assignments.index(assignment_at(assignments, step + 1)) :]
+        has_turns = any(assignment.turns for assignment in coming)
         if use.is_undivided and (wanted.is_whole or use.chosen is not None):
             return 0
-        stays_whole = has_turns and (bool(wanted.turns) or len(wanted.workers) == 1)
+        are_whole = has_turns and all(assignment.turns or assignment.is_whole for assignment in coming)
+        stays_whole = are_whole and (bool(wanted.turns) or len(wanted.workers) == 1)
         cutting = [one for one in self.ready if not (stays_whole and one.machine in self.active)]
         least = LEAD if self.state.round and (has_turns or wanted.turns) else 0
         return max([least, *(_count_read_ahead(one.report) for one in cutting)])

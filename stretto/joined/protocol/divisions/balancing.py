@@ -21,10 +21,15 @@ _REMEMBERED_STEPS: Final = 512
 
 
 def update_speeds(
-    speeds: Mapping[int, tuple[float, int]], participants: Sequence[Participant], global_step: int
+    speeds: Mapping[int, tuple[float, int]], participants: Sequence[Participant], global_step: int, *, takes_turns: bool = False
 ) -> dict[int, tuple[float, int]]:
     """Return the whole steps that each machine would make in a second, with the step of that measurement."""
-    found = {machine: speed for machine, speed in speeds.items() if global_step - speed[1] < _REMEMBERED_STEPS}
+    total = sum(speed for speed, _ in speeds.values())
+    found = {}
+    for machine, (speed, step) in speeds.items():
+        # A try with turns costs some of that machine's whole steps, so a very slow one waits longer.
+        if global_step - step < _REMEMBERED_STEPS * (total / speed if takes_turns else 1):
+            found[machine] = speed, step
     for one in participants:
         if one.report.is_first:
             found.pop(one.machine, None)

@@ -153,7 +153,7 @@ class MachineCount:
 
     def _review_spares(self, state: RunState) -> RunState:
         if self._doubts_slices(state):
-            state = _update(state, times=replace(state.use.times, computing=0.0))
+            state = _update(state, times=replace(state.use.times, computing=0.0, slowness={}))
         costs = self._find_costs(state, len(self._statuses))
         state = _update(state, comparison=self._compare(state, costs, costs.shared), takes_turns=False)
         otherwise = min(costs.alone, costs.shared) if self._can_share else costs.alone
@@ -187,8 +187,7 @@ class MachineCount:
 
     def _review_turns(self, state: RunState) -> RunState:
         if self._turns.have_failed(state):
-            times = replace(state.use.times, shared=(), in_vain=0.0)
-            return _update(state, takes_turns=False, avoids_turns_until=2 * self._step, times=times)
+            return apply(state, events.UseUpdated(self._turns.give_up(state.use)))
         if len(self._active) == 1 and self._can_stop_others(state):
             return _update(state, takes_turns=False)
         return self._judge_local_turns(state)

@@ -21,9 +21,10 @@ from stretto.hooks.messages.leader import ENDING, OFFSET, step_of_ending
 from stretto.hooks.messages.rounds import Resume
 from stretto.hooks.shared.assignments import Assignment, assignment_at
 from stretto.hooks.shared.recipes import BATCHES, SLICES, TURNS, Recipe
+from stretto.hooks.shared.shortcuts import TURN_TAKING
 from stretto.joined.protocol import data_checks, events, rates
 from stretto.joined.protocol.attendance import can_catch_up, find_done, find_final, is_active
-from stretto.joined.protocol.divisions import descriptions, step_tally
+from stretto.joined.protocol.divisions import broken_cycles, descriptions, step_tally
 from stretto.joined.protocol.divisions.assigning import Assigner
 from stretto.joined.protocol.divisions.balancing import find_workloads
 from stretto.joined.protocol.divisions.interface import Extent, Pace, Workload
@@ -129,7 +130,17 @@ class SharedSteps:
         sharing = replace(sharing, has_own_loop=not recipe.counts_steps)
         last_step = recipe.last_step or recipe.steps or None
         state = apply(state, events.SharingUpdated(sharing), events.LastStepNamed(last_step))
-        return MachineCount(self._config, statuses, active).review(state) if active else state
+        if active:
+            return MachineCount(self._config, statuses, active).review(state)
+        return state if _is_finished(statuses, state, state.global_step) else self._continue_turns(state)
+
+    def _continue_turns(self, state: RunState) -> RunState:
+        """All scripts are new. A saved run knows only by its assignments that it takes turns."""
+        sharing = broken_cycles.drop_cycle(state.sharing, state.global_step)
+        if TURN_TAKING in self._config.disabled_shortcuts:
+            sharing = broken_cycles.drop_turns(sharing)
+        use = replace(state.use, takes_turns=sharing.has_turns)
+        return apply(state, events.SharingUpdated(sharing), events.UseUpdated(use))
 
     def _count_from(self, state: RunState, first: Participant) -> RunState:
         """Begin the count of the steps with this script's."""
@@ -158,13 +169,15 @@ class SharedSteps:
         # The active replicas have trained up to this round. Of those that are ready, the assigned ones train after it.
         active = _find_active(state, statuses, participants)
         ready = _find_ready(state, statuses, plan, active)
-        stride = state.cadence.stride * state.sharing.cycle_length
-        delay = stride if any(status.is_released for status in statuses) else 0
+        is_released = any(status.is_released for status in statuses)
+        reached = state.find_next_round(global_step) if is_released else global_step
         assigner = Assigner(self._config, state, ready, active, self.sync_mode(state).is_synchronous)
-        sharing = assigner.assign(global_step, delay) if ready else state.sharing
+        sharing = assigner.assign(global_step, reached) if ready else state.sharing
         assigned = {one.machine for one in ready if _has_work(sharing, one.machine, global_step, active)}
         admitted = frozenset(assigned - active)
 
+        if data := next((one.report.data for one in participants if one.machine in active), None):
+            sharing = replace(sharing, pending_steps=broken_cycles.count_pending(plan.state, data))
         if admitted:
             calls = max((one.report.optimizer_calls for one in participants if one.machine in active), default=0)
             sharing = replace(sharing, returned=sharing.returned | admitted, calls_before_admission=calls)
@@ -182,7 +195,7 @@ class SharedSteps:
         weights = self._weigh(state, plan, sorted(active & plan.weights.keys()))
         return dataclasses.replace(
             plan,
-            steps=-(-plan.steps // state.sharing.cycle_length),
+            steps=-(-plan.steps * state.sharing.most_turns // state.sharing.cycle_length),
             weights=weights,
             written={machine: tensors for machine, tensors in plan.written.items() if machine in weights},
             is_full=assigned != active,
@@ -270,12 +283,10 @@ class SharedSteps:
         # A replica that was just admitted has the weights of a step that its script has yet to reach.
         settled = sharing.settled.get(machine, 0)
         epoch, seed = sharing.seeds.get(machine, (0, None))
-        after = order.global_step + (order.steps or 0) + lag + 1
-        if self.sync_mode(state).is_synchronous:  # A run that is saved between two cycles has each of their batches.
-            after = assignment_at(sharing.assignments, after).round_up(after)
+        until = sharing.end_of_cycle(order.global_step + (order.steps or 0) + lag)
         return dataclasses.replace(
             order,
-            steps=after - 1 - order.global_step,
+            steps=until - order.global_step,
             shortening=rates.shortening_of(state.factor) if self._has_local_turns(state) else order.shortening,
             turns_since=sharing.turns_since,
             assignments=sharing.assignments,
@@ -360,8 +371,11 @@ def _find_ready(state: RunState, statuses: Sequence[Status], plan: Plan, active:
 
 
 def _has_loaded_own_work(state: RunState, one: Participant, global_step: int) -> bool:
-    """A restarted script may have cut batches before it knew the part that its machine still has in them."""
-    loaded = one.global_step + one.report.data.read_ahead
+    """A restarted script may have cut batches before it knew the part that its machine still has in them.
+
+    It also lacks the earlier batches of a cycle that has begun.
+    """
+    loaded = max(one.global_step + one.report.data.read_ahead, state.sharing.end_of_cycle(global_step))
     return loaded > global_step and state.sharing.work(one.machine, global_step, loaded) > 0
 
 

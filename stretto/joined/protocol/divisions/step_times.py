@@ -20,6 +20,7 @@ FRESH_STEPS: Final = 256
 """For so many steps, the time of a whole step is taken to hold."""
 _LEAST_STEPS: Final = 8
 _NOISE_SECONDS: Final = 0.02
+_FAR_SLOWER: Final = 2.0
 
 
 def measure(state: RunState, active: Sequence[Participant]) -> StepTimes:
@@ -32,6 +33,7 @@ def measure(state: RunState, active: Sequence[Participant]) -> StepTimes:
         # Exchanges may slow the micro-batches down, as on shared cores. So a quicker time holds while it is fresh.
         earlier = times.whole if step - times.timed_at <= FRESH_STEPS else {}
         times = replace(times, whole={machine: min(x, earlier.get(machine, x)) for machine, x in sums.items()})
+    times = replace(times, slowness=_find_slowness(times))
     if not state.use.exchanges:
         return replace(times, shared=(), window=Window(), lost=0.0)
     return _time_shared_steps(state, times, active)
@@ -57,6 +59,12 @@ def time_alone(state: RunState, times: StepTimes, active: Sequence[Participant])
     if one.machine not in times.whole:
         return 0.0
     return times.whole[one.machine] + one.report.effort.spared / max(1, one.report.effort.steps)
+
+
+def _find_slowness(times: StepTimes) -> dict[int, float]:
+    fastest = min(times.whole.values(), default=0.0) + _NOISE_SECONDS
+    factors = times.slowness | {machine: (own + _NOISE_SECONDS) / fastest for machine, own in times.whole.items()}
+    return {machine: factor for machine, factor in factors.items() if factor >= _FAR_SLOWER}
 
 
 def _time_whole_step(report: Report) -> float:
@@ -85,7 +93,7 @@ def _time_shared_steps(state: RunState, times: StepTimes, active: Sequence[Parti
     if _has_whole_batches(state, active[0].global_step):
         return replace(times, window=now)
     steps = now.steps - begun.steps
-    least = max(_LEAST_STEPS, 0 if own.until is None else state.cadence.interval) * state.sharing.cycle_length
+    least = state.sharing.count_steps(max(_LEAST_STEPS, 0 if own.until is None else state.cadence.interval))
     if report.work is None or steps < least:
         return times
     seconds = report.work.seconds + (now.waiting - begun.waiting) / steps
@@ -94,7 +102,7 @@ def _time_shared_steps(state: RunState, times: StepTimes, active: Sequence[Parti
         return times
     times = replace(times, lost=max(0.0, times.lost + steps * (seconds - alone)))
     if state.sharing.has_turns:
-        gains = is_clear_gain(alone * state.use.before_turns, seconds)
+        gains = is_clear_gain(alone * state.use.before_turns, min(times.shared))
         return replace(times, in_vain=0.0 if gains else times.in_vain + steps * seconds)
     if len(times.shared) < WINDOWS:  # (the first slices may warm up)
         return times

@@ -6,10 +6,13 @@ import statistics
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from stretto.hooks.shared.shortcuts import TURN_TAKING
 from stretto.joined.protocol import trade_offs
 from stretto.joined.protocol.divisions import step_times
 from stretto.joined.protocol.divisions.dealing import NOISE_SECONDS, Dealer
+from stretto.joined.protocol.machine_use import MachineUse
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Participant, Report, Status
 from stretto.joined.protocol.sync.step_costs import StepCosts
@@ -18,6 +21,8 @@ from stretto.joined.protocol.sync.turn_costs import TurnCosts
 _BACKWARD: Final = 0.5
 """The part of a step in which gradients can travel."""
 _PATIENCE_SECONDS: Final = 10.0
+_PAUSE_SECONDS: Final = 600.0
+"""Turns that were given up are tried again after so much training. That doubles each time."""
 
 
 def may_accumulate(state: RunState, report: Report) -> bool:
@@ -58,7 +63,10 @@ class TurnChoice:
 
     def find_costs(self, state: RunState, step: StepCosts) -> TurnCosts:
         report = self._active[0].report
-        seconds = complete_times(state.use.times.whole, self._machines)
+        times = state.use.times
+        seconds = complete_times(times.whole, self._machines)
+        for machine in (times.slowness.keys() & seconds.keys()) - times.whole.keys():
+            seconds[machine] = times.slowness[machine] * min(times.whole.values())
         turns = Dealer(pad_times(seconds), max(self._machines) + 1, may_accumulate(state, report)).deal()
         timed_with = step.alone if state.sharing.has_turns else step.computing
         passes = max(report.data.recipe.micro_batches, step.all_reduces)
@@ -83,3 +91,13 @@ class TurnChoice:
         times = state.use.times
         are_slow = len(times.shared) == step_times.WINDOWS and times.in_vain >= _PATIENCE_SECONDS
         return are_slow or not self.are_possible
+
+    def give_up(self, use: MachineUse) -> MachineUse:
+        pause = _PAUSE_SECONDS * (1 << use.failed_turns) / min(use.times.whole.values(), default=1.0)
+        return replace(
+            use,
+            takes_turns=False,
+            failed_turns=use.failed_turns + 1,
+            avoids_turns_until=self._step + round(pause),
+            times=replace(use.times, shared=(), in_vain=0.0),
+        )

@@ -96,7 +96,7 @@ class AllReduce:
     def steps_to_next_round(self, state: RunState, plan: Plan, weights: Weights) -> int:
         """The run can be saved only in a round, so long steps get more rounds."""
         step = max((one.report.step_seconds for one in plan.participants if one.machine in plan.weights), default=0.0)
-        step *= state.sharing.cycle_length
+        step *= state.sharing.steps_per_turn
         use = state.use
         if use.needs_timing or use.chosen is not None:
             lead = max(0, state.sharing.assignments[-1].start - 1 - state.global_step)

@@ -80,7 +80,7 @@ def delays_of_round(delay: float) -> float:
 def measure(state: RunState, statuses: Sequence[Status], participants: Sequence[Participant], weights: int) -> Costs:
     """The slowest script and the slowest exchange set the pace."""
     step = max(one.report.step_seconds * state.of(one.machine).steps_per_step for one in participants)
-    step *= state.sharing.cycle_length
+    step *= state.sharing.steps_per_turn
     exchange = max(status.exchange_seconds for status in statuses) or _guess_exchange(state, weights)
     sync_point = max(one.report.overhead.sync_point for one in participants)
     copies = max(one.report.overhead.copies for one in participants)

@@ -62,9 +62,9 @@ class DiLoCo:
         allows_short = self._allows_short and not any(one.report.ignores_factor for one in plan.participants)
         chosen = cadence.choose(
             costs,
-            steps=state.steps // state.sharing.cycle_length,
+            steps=int(state.steps / state.sharing.steps_per_turn),
             fragments=weights.fragments,
-            slowest=min(1.0, slowest),
+            slowest=min(1 / state.sharing.most_turns, slowest),
             allows_short=allows_short and not state.sharing.has_turns,
         )
         if chosen.parts != state.cadence.parts and state.next_fragment:
