@@ -67,8 +67,7 @@ class Fault:
         kind: see :data:`DESCRIPTIONS`.
         labels: the agents or servers that it affects.
         seconds: how long it lasts.
-        pieces: for ``"fall"``, the number of messages sent before the process dies. For ``"blackout"``, that of the
-            machines that begin again; 0 for as many as before.
+        pieces: for ``"fall"``, the number of messages sent before the process dies.
     """
 
     time: float

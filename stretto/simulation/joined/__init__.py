@@ -11,5 +11,7 @@ The checks of docs/details/joined-simulation.md have these tolerances and except
 * The tally of shared steps counts average parts, so it may be two batches too low for each fault. It may be an
   interval too high, because the last update of a lost machine may have arrived.
 * The samples are not checked after a script has begun the count of the shared steps anew.
+* If all scripts start anew inside a cycle of turns, they may repeat its batches with local steps, or on one machine.
+* A batch that all machines compute between their turns counts once.
 * A script without a part of a step repeats a batch or two samples, which the simulator does not count.
 """

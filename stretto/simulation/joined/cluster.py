@@ -28,7 +28,13 @@ from stretto.simulation.joined.last_lines import check_last_lines
 from stretto.simulation.joined.machine import SimulatedMachine
 from stretto.simulation.joined.observer import Observer
 from stretto.simulation.joined.script import KILLED
-from stretto.simulation.joined.training import ToyTraining, draw_default_training, draw_shared_training, draw_training, draw_training_with_turns
+from stretto.simulation.joined.training import (
+    ToyTraining,
+    draw_default_training,
+    draw_shared_training,
+    draw_training,
+    draw_training_with_turns,
+)
 from stretto.simulation.process import SimulatedProcess
 from stretto.strategies import local_sgd
 
@@ -90,7 +96,7 @@ class JoinedCluster(SimulatedCluster):
             self._departed.discard(process.label)
             self._restart(process.label)
         elif fault.kind == "blackout":
-            self._cut_power(fault.pieces or self.size)
+            self._cut_power(self.observer.training.resumes_with or self.size)
         elif fault.kind == "late":
             self._kill(process)
             self.agents[0].membership_event("begin_without", process.label)

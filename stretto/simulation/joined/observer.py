@@ -52,7 +52,7 @@ class Observer:
         self._sent = np.zeros((COUNTING, training.cells), bool)
 
     def on_new_start(self, machines: int) -> None:
-        self.training = replace(self.training, shares=(self.training.shares + (0,) * machines)[:machines])
+        self.training = replace(self.training, shares=(self.training.shares * machines)[:machines])
 
     def on_dropped_run(self) -> None:
         self.has_dropped_run = True
@@ -90,6 +90,19 @@ class Observer:
             raise InvariantError(
                 f"{who} different states: {name} is {getattr(own.state, name)} and {getattr(other.state, name)}"
             )
+        self._check_turns(own)
+
+    def _check_turns(self, snapshot: Snapshot) -> None:
+        """The scripts that wait for the all-reduce of a cycle have equal weights."""
+        by_step: dict[int, NDArray[np.float32]] = {}
+        for command in self.commands:
+            is_present = f"process {command.process.uid}" in self.last_met[snapshot.name]
+            is_active = is_present and snapshot.state.round and not snapshot.state.of(command.machine).is_behind
+            weights = command.weights[:COUNTING]
+            if is_active and command.offer and command.controller.orders.turn and np.isfinite(weights).all():
+                step = command.offer.global_step
+                if abs(by_step.setdefault(step, weights) - weights).max() > ROUNDING:
+                    raise InvariantError(f"the scripts take their turns of step {step} with different weights")
 
     def before_exchange(self, name: str, rows: list[int], update: NDArray[np.float32]) -> None:
         """An update of these tensors consists of whole steps, none of which was sent before."""

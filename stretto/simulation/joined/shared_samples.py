@@ -84,7 +84,11 @@ def _check_factors(claim: str, observer: Observer, final: ToyCommand, ignored: S
 def _check_tally(said: float, observer: Observer, final: ToyCommand, toy: ToySteps, faults: int) -> None:
     """All amounts are in steps. The tally counts average parts, and a lost machine's last update may have arrived."""
     has_cell = final.weights[:COUNTING] > ROUNDING
-    if (repeated := (count_samples(observer, toy, np.asarray(has_cell.any(0))) > 1).any(1)).any():
+    longest_cycle = max(x.state.sharing.cycle_length for x in observer.snapshots)
+    has_local_steps = any(x.state.all_reduce.until is not None for x in observer.snapshots)
+    may_repeat = has_local_steps or not observer.training.config.is_default or len(observer.training.shares) == 1
+    repeated = (count_samples(observer, toy, np.asarray(has_cell.any(0))) > 1).any(1)
+    if repeated.sum() > may_repeat * faults * (longest_cycle - 1):
         raise InvariantError(f"the final model has samples of step {repeated.argmax() + 1} twice")
     counts = count_samples(observer, toy, np.asarray(has_cell.all(0)))
     missed = (counts == 0).sum() / toy.samples

@@ -106,6 +106,7 @@ class ToyTraining:
         has_buffer: whether the model has one.
         is_large: whether it is exchanged in pieces, as a large one is.
         saves_every: the steps between the checkpoints from which the script resumes; 0 if it has none.
+        resumes_with: the number of machines after a power cut; 0 for as many as before.
         shared: None if the machines divide the epochs.
     """
 
@@ -120,6 +121,7 @@ class ToyTraining:
     has_buffer: bool = False
     is_large: bool = False
     saves_every: int = 0
+    resumes_with: int = 0
     shared: ToySteps | None = None
 
     def steps_of(self, machine: int) -> int:
@@ -251,6 +253,7 @@ def draw_training_with_turns(rng: random.Random, machines: int, seconds: float) 
         strategy=strategy,
         has_buffer=rng.random() < 0.15,
         saves_every=rng.choice((0, 0, 7, 25)),
+        resumes_with=rng.randint(max(2, machines - 1), machines + 1),
         shared=replace(
             shared,
             recipe=recipe,

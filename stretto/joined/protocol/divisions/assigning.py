@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from stretto.hooks.shared.assignments import Assignment, assignment_at
 from stretto.hooks.shared.cycles import LEAD
 from stretto.hooks.shared.recipes import SLICES, TURNS
-from stretto.joined.protocol.divisions.balancing import Balancer, update_speeds
+from stretto.joined.protocol.divisions.balancing import Balancer, update_speeds, update_whole_speeds
 from stretto.joined.protocol.divisions.dealing import Dealer
 from stretto.joined.protocol.divisions.turn_choice import complete_times, may_accumulate, pad_times
 from stretto.joined.protocol.run_state import RunConfig, RunState
@@ -24,6 +24,7 @@ class Assigner:
 
     config: RunConfig
     state: RunState
+    participants: Sequence[Participant]
     ready: Sequence[Participant]
     active: set[int]
     is_synchronous: bool
@@ -31,8 +32,10 @@ class Assigner:
     def assign(self, global_step: int, reached: int) -> Sharing:
         """Balance the work. A new assignment begins beyond what the scripts have ``reached`` and loaded by then."""
         sharing = self.state.sharing
-        measured = update_speeds(sharing.speeds, self.ready, global_step, takes_turns=self.state.use.takes_turns)
-        sharing = replace(sharing, speeds=measured)
+        if self.state.use.takes_turns:
+            sharing = replace(sharing, speeds=update_whole_speeds(sharing.speeds, self.participants, global_step))
+        else:
+            sharing = replace(sharing, speeds=update_speeds(sharing.speeds, self.ready, global_step))
         speeds = {machine: speed for machine, (speed, _) in sharing.speeds.items()}
         newest = sharing.assignments[-1]
         if self.state.use.takes_turns:

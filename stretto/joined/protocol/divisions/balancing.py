@@ -21,23 +21,32 @@ _REMEMBERED_STEPS: Final = 512
 
 
 def update_speeds(
-    speeds: Mapping[int, tuple[float, int]], participants: Sequence[Participant], global_step: int, *, takes_turns: bool = False
+    speeds: Mapping[int, tuple[float, int]], participants: Sequence[Participant], global_step: int
 ) -> dict[int, tuple[float, int]]:
     """Return the whole steps that each machine would make in a second, with the step of that measurement."""
-    total = sum(speed for speed, _ in speeds.values())
-    found = {}
-    for machine, (speed, step) in speeds.items():
-        # A try with turns costs some of that machine's whole steps, so a very slow one waits longer.
-        if global_step - step < _REMEMBERED_STEPS * (total / speed if takes_turns else 1):
-            found[machine] = speed, step
+    found = {machine: speed for machine, speed in speeds.items() if global_step - speed[1] < _REMEMBERED_STEPS}
     for one in participants:
         if one.report.is_first:
             found.pop(one.machine, None)
-        elif one.report.whole_seconds and (work := one.report.work) is not None and work.fraction < 1:  # (turns)
-            found[one.machine] = 1 / one.report.whole_seconds, global_step
         elif (work := one.report.work) is not None and work.seconds > 0:
             found[one.machine] = work.fraction / work.seconds, global_step
         elif one.report.whole_seconds and one.machine not in found:
+            found[one.machine] = 1 / one.report.whole_seconds, global_step
+    return found
+
+
+def update_whole_speeds(
+    speeds: Mapping[int, tuple[float, int]], participants: Sequence[Participant], global_step: int
+) -> dict[int, tuple[float, int]]:
+    """The same for turns, by whole steps only. A try costs some of those, so a very slow machine waits longer."""
+    total = sum(speed for speed, _ in speeds.values())
+    found = {
+        m: (own, step) for m, (own, step) in speeds.items() if global_step - step < _REMEMBERED_STEPS * total / own
+    }
+    for one in participants:
+        if one.report.is_first:
+            found.pop(one.machine, None)
+        elif one.report.whole_seconds:
             found[one.machine] = 1 / one.report.whole_seconds, global_step
     return found
 

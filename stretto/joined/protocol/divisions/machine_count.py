@@ -12,21 +12,18 @@ from msgspec.structs import replace
 
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.hooks.shared.recipes import SLICES, TURNS
-from stretto.hooks.shared.shortcuts import SLICING
 from stretto.hooks.shared.tiles import EXACT
 from stretto.joined.protocol import events, trade_offs
 from stretto.joined.protocol.divisions import step_times
-from stretto.joined.protocol.divisions.balancing import find_workloads
+from stretto.joined.protocol.divisions.estimates import can_share_steps, estimate_costs
 from stretto.joined.protocol.divisions.step_times import FRESH_STEPS
 from stretto.joined.protocol.divisions.turn_choice import TurnChoice
 from stretto.joined.protocol.events import apply
-from stretto.joined.protocol.layout import count_weights
 from stretto.joined.protocol.machine_use import Comparison, MachineUse
 from stretto.joined.protocol.replicas import ReplicaState
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Participant, Status
 from stretto.joined.protocol.sync import choosing
-from stretto.joined.protocol.sync.choosing import LEAST_BITS
 from stretto.joined.protocol.sync.step_costs import StepCosts
 from stretto.joined.protocol.sync.turn_costs import TurnCosts
 
@@ -73,6 +70,7 @@ class MachineCount:
         self._active = active
         self._step = active[0].global_step
         self._data = active[0].report.data
+        self._can_share = can_share_steps(config, self._data)
         self._turns = TurnChoice(config, statuses, active)
 
     def review(self, state: RunState) -> RunState:
@@ -101,40 +99,11 @@ class MachineCount:
             return state
         return self._judge_local_turns(_update(state, times=step_times.measure(state, self._active)))
 
-    @property
-    def _can_share(self) -> bool:
-        return self._data.division != TURNS and (self._data.recipe.micro_batches > 1 or self._has_slices)
-
-    @property
-    def _has_slices(self) -> bool:
-        return self._data.division == SLICES and SLICING not in self._config.disabled_shortcuts
-
     def _count_steps_left(self, state: RunState) -> int:
         return trade_offs.expect_steps_left(self._step, state.last_step, state.use.times.epoch_end, least=0)
 
     def _find_costs(self, state: RunState, machines: int) -> StepCosts:
-        """What has not been measured is taken at its best."""
-        own = state.all_reduce
-        times = state.use.times
-        alone = step_times.time_alone(state, times, self._active)
-        fraction = find_workloads(self._data.recipe, self._data.division, machines)[1]
-        if alone and len(times.whole) == machines:  # (a slow machine adds little)
-            fraction = max(fraction, 1 / sum(alone / whole for whole in times.whole.values()))
-        seconds = own.seconds or dict.fromkeys((EXACT, LEAST_BITS), 0.0)
-        if own.timings:
-            quickest = choosing.estimate_best(own.timings, own.bits, own.sizes, state.delay)
-            seconds = {bits: quickest.seconds(bits) for bits in own.sizes}
-        return StepCosts(
-            alone=alone,
-            computing=alone * max(fraction, times.computing if machines <= times.workers else 0.0),
-            all_reduce=seconds,
-            all_reduces=own.all_reduces,
-            weights=count_weights(slot for stage in self._config.stages for slot in stage),
-            delay=state.delay,
-            steps_made=self._step,
-            steps_left=trade_offs.expect_steps_left(self._step, state.last_step, times.epoch_end),
-            keeps_all_reduce=trade_offs.may_divide_epochs(self._data, machines),
-        )
+        return estimate_costs(self._config, state, self._active, machines)
 
     def _compare(self, state: RunState, costs: StepCosts, shared: float) -> Comparison:
         pause = max(_PAUSE_SECONDS, costs.copy_seconds / _TRYING if state.use.calls else 0.0)
@@ -177,6 +146,9 @@ class MachineCount:
     # While the machines take turns
 
     def _begin_turns(self, state: RunState, turns: TurnCosts, otherwise: float) -> RunState:
+        """The speeds at slices say little about whole batches."""
+        speeds = {machine: (1 / whole, self._step) for machine, whole in state.use.times.whole.items()}
+        state = apply(state, events.SharingUpdated(replace(state.sharing, speeds=speeds)))
         return _update(
             state,
             takes_turns=True,

@@ -171,7 +171,7 @@ class SharedSteps:
         ready = _find_ready(state, statuses, plan, active)
         is_released = any(status.is_released for status in statuses)
         reached = state.find_next_round(global_step) if is_released else global_step
-        assigner = Assigner(self._config, state, ready, active, self.sync_mode(state).is_synchronous)
+        assigner = Assigner(self._config, state, participants, ready, active, self.sync_mode(state).is_synchronous)
         sharing = assigner.assign(global_step, reached) if ready else state.sharing
         assigned = {one.machine for one in ready if _has_work(sharing, one.machine, global_step, active)}
         admitted = frozenset(assigned - active)

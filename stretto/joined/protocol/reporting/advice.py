@@ -18,7 +18,15 @@ _WORTH_SAYING: Final = 0.15
 _REPLACE: Final = "Replace a lost machine soon, or add a spare in advance, with stretto add or stretto invite"
 
 
-def advise(rows: Sequence[MachineRow], *, away: float, pausing: float, is_divided: bool, reassigns_work: bool) -> str:
+def advise(
+    rows: Sequence[MachineRow],
+    *,
+    away: float,
+    pausing: float,
+    is_divided: bool,
+    reassigns_work: bool,
+    takes_turns: bool = False,
+) -> str:
     """Return advice against the largest waste; empty if all are small.
 
     Args:
@@ -32,7 +40,7 @@ def advise(rows: Sequence[MachineRow], *, away: float, pausing: float, is_divide
         (pausing, "pauses of the scripts, as for evaluating or saving", "Every machine repeats these, so make fewer"),
         (min(waiting), "exchanges", "They need a faster network, or more free CPU cores"),
     ]
-    if timed:
+    if timed and not takes_turns:
         slowest = timed[waiting.index(min(waiting))]
         remedy = _suggest_shares(rows) if is_divided else "Give it smaller batches"
         if reassigns_work:

@@ -13,7 +13,7 @@ from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.hooks.shared.shortcuts import SLICING
 from stretto.joined.protocol import attendance, rates
 from stretto.joined.protocol.attendance import is_current
-from stretto.joined.protocol.divisions import division_of
+from stretto.joined.protocol.divisions import can_share_steps, division_of
 from stretto.joined.protocol.machine_use import MachineUse
 from stretto.joined.protocol.plan import Plan
 from stretto.joined.protocol.reporting.advice import advise_shares
@@ -95,6 +95,8 @@ class Notices:
         consequence = _TAKEN_OVER if division_of(config).reassigns_work else _VACANT_SHARD
         if state.use.trainer is not None:
             consequence = "It was a spare"
+        elif state.sharing.has_turns:
+            consequence = "The others take over its turns"
         for machine in before.keys() - now.keys() - {state.use.trainer}:
             self._say(f"machine {before[machine].name} has left the run or is lost. {consequence}")
         for machine in before.keys() & now.keys():
@@ -246,12 +248,15 @@ class Notices:
                 obstacle = because(Cause.NO_SLICES)
             line = describe_choice(self._name(use.trainer), plan.state.global_step, use.comparison, obstacle)
             advice = advise_sharing(data, config.machines)
-            self._say(f"{line}. {advice}" if use.comparison.machines > 1 else line)
+            has_advice = use.comparison.machines > 1 and plan.state.sharing.turns_since is None
+            self._say(f"{line}. {advice}" if has_advice else line)
         elif use.calls_spares and not self._use.calls_spares:
-            self._say(describe_call(use.comparison))
+            self._say(
+                "the spares start their scripts, to take turns" if use.takes_turns else describe_call(use.comparison)
+            )
         elif may_name_turns and plan.state.sharing.has_turns and not self._has_named_turns:
             self._start = None
-            self._say(describe_turns(plan.state, config))
+            self._say(describe_turns(plan.state, can_share=can_share_steps(config, plan.participants[0].report.data)))
         elif before.sharing.has_turns and not use.takes_turns and len(plan.weights) > 1:
             self._say(describe_end_of_turns(plan.state, plan.participants))
         elif use.trainer is None and _has_divided(plan.state, config):
@@ -278,9 +283,9 @@ class Notices:
 
     def _describe_fast_forward(self, one: Participant, plan: Plan) -> None:
         if one.machine in plan.admitted:
+            work = "takes turns" if plan.state.sharing.has_turns else "shares the steps"
             self._say(
-                f"machine {self._name(one.machine)} has caught up, and shares the steps after step "
-                f"{plan.state.global_step:,}"
+                f"machine {self._name(one.machine)} has caught up, and {work} after step {plan.state.global_step:,}"
             )
         elif one.report.is_first and one.global_step < plan.state.global_step:
             text = (
@@ -299,7 +304,8 @@ class Notices:
         has_same_machines = [*map(bool, new.fractions)] == [*map(bool, old.fractions)]  # (else a line has told why)
         if new.fractions != old.fractions and (spares or has_same_machines):
             parts = " : ".join(f"{x:.0%}" for x in new.fractions)
-            line = f"from step {new.start:,} on, the parts of a step are {parts}"
+            work = "the batches" if state.use.takes_turns else "a step"
+            line = f"from step {new.start:,} on, the parts of {work} are {parts}"
             line += "".join(f"; machine {self._name(machine)} is a spare" for machine in spares)
             key = tuple(round(4 * part / max(new.fractions) + 0.49) for part in new.fractions)
             self._say_once(line if spares else Detail(line), key)

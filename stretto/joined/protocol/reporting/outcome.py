@@ -51,7 +51,8 @@ def _describe_epochs(tally: EpochTally, config: RunConfig) -> str:
 
 
 def _describe_steps(tally: StepTally, state: RunState) -> str:
-    line = f"the machines have {'shared' if state.use.trainer is None else 'made'} {tally.steps:,} steps"
+    are_shared = state.use.trainer is None and state.sharing.turns_since is None
+    line = f"the machines have {'shared' if are_shared else 'made'} {tally.steps:,} steps"
     if tally.missed:
         samples = f"about {tally.missed * state.sharing.samples:,.0f} samples, or " if state.sharing.samples else ""
         line += f", and have missed {samples}{tally.missed_fraction:.2%} of the work"

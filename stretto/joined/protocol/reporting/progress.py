@@ -132,7 +132,7 @@ class Progress:
         if state.use.times.whole:
             self._speeds_alone = {}
         for number, report in reports.items():
-            self._advice_for_sharing = advise_sharing(report.data, config.machines)
+            self._advice_for_sharing = "" if state.sharing.turns_since else advise_sharing(report.data, config.machines)
             if _is_timed(report) and (speed := division.measure_pace(state, report).alone):
                 self._speeds_alone[number] = speed
         self._add_times(work, reports)
@@ -193,9 +193,9 @@ class Progress:
         division = division_of(config)
         extent = division.measure_extent(state)
         last_step = config.options.last_step or state.last_step
-        interval = (
-            "every step" if sync_mode_of(config, state).is_synchronous else f"every {state.cadence.interval} steps"
-        )
+        is_synchronous = sync_mode_of(config, state).is_synchronous
+        steps = state.sharing.cycle_length if is_synchronous else state.sharing.count_steps(state.cadence.interval)
+        interval = "every step" if steps == 1 else f"every {steps} steps"
         if not state.use.exchanges:
             interval = "none"
         overview = Overview(
@@ -226,7 +226,7 @@ class Progress:
         overview = self._with_pace(overview)
         if config.machines == 1:
             return overview
-        overview = self._with_estimates(overview, division)
+        overview = self._with_estimates(overview, state, division)
         return overview if state.use.trainer is None else replace(overview, advice=self._advice_for_sharing)
 
     def _with_pace(self, overview: Overview) -> Overview:
@@ -245,7 +245,7 @@ class Progress:
         seconds_left = left * seconds / done if left > 0 and done > 0 else None
         return replace(overview, speed=(last.work - first.work) / seconds, seconds_left=seconds_left)
 
-    def _with_estimates(self, overview: Overview, division: Division) -> Overview:
+    def _with_estimates(self, overview: Overview, state: RunState, division: Division) -> Overview:
         history = self._history
         if history.seconds < _MEASURED_SECONDS:
             return overview
@@ -257,6 +257,7 @@ class Progress:
             pausing=pausing,
             is_divided=overview.trained is not None,
             reassigns_work=division.reassigns_work,
+            takes_turns=state.sharing.has_turns,
         )
         return replace(overview, speedup=history.alone / history.seconds if history.alone > 0 else None, advice=advice)
 

@@ -11,7 +11,6 @@ from stretto.hooks.shared.tiles import EXACT
 from stretto.joined.protocol.divisions import sync_mode_of
 from stretto.joined.protocol.reporting.reasons import explain, since
 from stretto.joined.protocol.run_state import RunConfig, RunState
-from stretto.joined.protocol.sharing import AllReduceState
 from stretto.joined.protocol.sync.choosing import LEAST_BITS
 from stretto.monitoring.overview import Fidelity
 
@@ -31,16 +30,16 @@ def describe_sync_mode(state: RunState, config: RunConfig) -> str:
     own = state.all_reduce
     if not sync_mode_of(config, state).is_synchronous:
         line = "they make local steps between exchanges, so the model may end worse than on one machine"
-        return line + since(own.obstacle) + _offer_all_reduce(own)
+        return line + since(own.obstacle) + _offer_all_reduce(state)
     when = f"once in {state.sharing.cycle_length} steps" if state.sharing.has_turns else "in each step"
     how = f"their gradients {when}, rounded to {own.bits} bits" if own.rounds else f"their exact gradients {when}"
     slices = ", apart from what slices change," if own.slices_unknown_loss else ""
     if own.local_steps or own.deviation or state.sharing.turns_since or (own.rounded_steps and not own.rounds):
         return f"they all-reduce {how}"
     if own.rounds:
-        return f"they all-reduce {how}, which{slices} stays close to the model of one machine{_offer_exact(own)}"
+        return f"they all-reduce {how}, which{slices} stays close to the model of one machine{_offer_exact(state)}"
     limit = "" if config.options.strategy else ", as long as the link is fast enough"
-    return f"they all-reduce {how}, which{slices} trains the model of one machine{limit}{_offer_rounding(own)}"
+    return f"they all-reduce {how}, which{slices} trains the model of one machine{limit}{_offer_rounding(state)}"
 
 
 def summarize_sync_mode(state: RunState, config: RunConfig) -> str:
@@ -48,7 +47,7 @@ def summarize_sync_mode(state: RunState, config: RunConfig) -> str:
     own = state.all_reduce
     if not sync_mode_of(config, state).is_synchronous:
         can_all_reduce = own.obstacle is None or own.obstacle.cause is Cause.SLOW_LINK
-        remedy = f" ({_name_option(EXACT)} keeps it)" if can_all_reduce else ""
+        remedy = f" ({_name_option(EXACT, state)} keeps it)" if can_all_reduce and not state.sharing.has_turns else ""
         return f"make local steps{since(own.obstacle)}, so the model may end worse than alone{remedy}"
     return "all-reduce the gradients"  # Their bits may still change, so only the last lines speak of them.
 
@@ -74,8 +73,7 @@ def judge_model(state: RunState, config: RunConfig) -> Fidelity:
 
 def find_deviation(state: RunState) -> Reason | None:
     if (first := state.sharing.turns_since) is not None and first <= max(state.global_step, state.all_reduce.step):
-        own = state.all_reduce.deviation
-        return own if own is not None and own.cause in _GRAVE else because(Cause.TOOK_TURNS, first)
+        return because(Cause.TOOK_TURNS, first)
     return state.all_reduce.deviation or (because(Cause.LOST_UPDATES) if state.sharing.missed else None)
 
 
@@ -84,7 +82,7 @@ def describe_model(state: RunState, config: RunConfig) -> str:
     own = state.all_reduce
     if state.use.trainer is not None and state.use.is_undivided and judge_model(state, config) == "exact":
         return "one machine has computed all of each step, as the script does by itself"
-    differs = f"so the model differs from that of one machine{_offer_all_reduce(own)}"
+    differs = f"so the model differs from that of one machine{_offer_all_reduce(state)}"
     if own.local_steps:
         count = own.local_steps + (0 if own.until is None else state.global_step - own.until)
         return f"{count:,} of the steps were local steps, {differs}"
@@ -99,8 +97,9 @@ def describe_model(state: RunState, config: RunConfig) -> str:
         how = "exact gradients in any steps that they shared"
     if deviation := find_deviation(state):
         degree = "not" if deviation.cause in (*_GRAVE, Cause.TOOK_TURNS) else "not quite"
-        return f"they all-reduced their {how}, but the model is {degree} that of one machine: {explain(deviation)}"
-    offer = _offer_exact(own) if counts else _offer_rounding(own)
+        reasons = "; also, ".join(explain(x) for x in dict.fromkeys((deviation, own.deviation)) if x is not None)
+        return f"they all-reduced their {how}, but the model is {degree} that of one machine: {reasons}"
+    offer = _offer_exact(state) if counts else _offer_rounding(state)
     if own.slices_unknown_loss:
         return (
             f"they all-reduced their {how}. Slices train the script's own model only if its loss is a mean over "
@@ -116,32 +115,37 @@ def describe_model(state: RunState, config: RunConfig) -> str:
     )
 
 
-def _name_option(bits: int) -> str:
-    return f"--strategy {shlex.quote(ALLREDUCE_BY_BITS[bits])}"
+def _name_option(bits: int, state: RunState) -> str:
+    """Without ``--divide``, such a strategy shares the steps."""
+    return f"{'--divide turns ' * state.sharing.has_turns}--strategy {shlex.quote(ALLREDUCE_BY_BITS[bits])}"
 
 
-def _describe_seconds(seconds: float, own: AllReduceState) -> str:
-    return f"about {float(f'{seconds * own.all_reduces:.2g}'):g} s in each step"
+def _describe_seconds(seconds: float, state: RunState) -> str:
+    seconds *= state.all_reduce.all_reduces / state.sharing.cycle_length
+    return f"about {float(f'{seconds:.2g}'):g} s in each step"
 
 
-def _offer_all_reduce(own: AllReduceState) -> str:
+def _offer_all_reduce(state: RunState) -> str:
+    own = state.all_reduce
     if not own.seconds or (own.obstacle and own.probe_step is None):
         return ""
     bits = EXACT if own.sizes and own.sizes[EXACT] == own.sizes[LEAST_BITS] else LEAST_BITS
     if own.local_steps and not own.obstacle:  # (the times are those of the recovered link)
-        return f". {_name_option(bits)} avoids local steps"
-    return f". {_name_option(bits)} avoids local steps, and costs {_describe_seconds(own.seconds[bits], own)}"
+        return f". {_name_option(bits, state)} avoids local steps"
+    return f". {_name_option(bits, state)} avoids local steps, and costs {_describe_seconds(own.seconds[bits], state)}"
 
 
-def _offer_exact(own: AllReduceState) -> str:
+def _offer_exact(state: RunState) -> str:
     """The estimate takes all time for that of the link, also that of rounding."""
+    own = state.all_reduce
     more = own.seconds[EXACT] - own.seconds[own.bits] if own.bits in own.seconds else 0.0
-    cost = f", and adds up to {_describe_seconds(more, own)}" if more >= 0.001 else ""
-    return f". {_name_option(EXACT)} is exact{cost}"
+    cost = f", and adds up to {_describe_seconds(more, state)}" if more >= 0.001 else ""
+    return f". {_name_option(EXACT, state)} is exact{cost}"
 
 
-def _offer_rounding(own: AllReduceState) -> str:
+def _offer_rounding(state: RunState) -> str:
+    own = state.all_reduce
     less = own.seconds[EXACT] - own.seconds[LEAST_BITS] if own.seconds else 0.0
     if less < _WORTH_SAYING_SECONDS:
         return ""
-    return f". {_name_option(LEAST_BITS)} rounds them, and saves up to {_describe_seconds(less, own)}"
+    return f". {_name_option(LEAST_BITS, state)} rounds them, and saves up to {_describe_seconds(less, state)}"

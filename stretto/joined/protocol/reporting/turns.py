@@ -6,20 +6,21 @@ from collections.abc import Sequence
 
 from stretto.joined.protocol.divisions import TURNS_CAVEAT
 from stretto.joined.protocol.reporting.spares import spell_seconds
-from stretto.joined.protocol.run_state import RunConfig, RunState
+from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Participant
 
 
-def describe_turns(state: RunState, config: RunConfig) -> str:
-    """Return the line for turns that begin with the newest assignment."""
-    line = f"from step {state.sharing.assignments[-1].start:,} on, the machines take turns at whole batches"
-    if not config.may_train_alone:
-        return f"{line}. {TURNS_CAVEAT}"
+def describe_turns(state: RunState, *, can_share: bool) -> str:
+    """Return the line for turns that begin with the newest assignment, or go on after a resume."""
+    start = max(state.global_step + 1, state.sharing.assignments[-1].start)
+    line = f"from step {start:,} on, the machines take turns at whole batches"
     comparison = state.use.comparison
+    if not comparison.alone:
+        return f"{line}. {TURNS_CAVEAT}"
     before = spell_seconds(comparison.alone * state.use.before_turns)
     return (
         f"{line}, so a step may take {spell_seconds(comparison.shared)} instead of {before}. {TURNS_CAVEAT}; "
-        "--divide steps keeps the model"
+        f"{'--divide steps' if can_share else 'a run on one machine'} keeps the model"
     )
 
 

@@ -110,7 +110,7 @@ class LinkMonitor:
             return state
         costs, seconds = self._probe(own.sizes, state.delay)
         computing = max(1e-6, *(one.report.step_seconds for one in active)) / own.all_reduces
-        if choosing.can_return(self._add_codec(costs), computing * state.sharing.cycle_length):
+        if choosing.can_return(self._add_codec(costs), _time_cycle(state, active) / own.all_reduces or computing):
             return apply(state, events.LinkRecovered(), _choose(choosing.choose_first(costs), costs))
         pause = min(64 * MIN_INTERVAL, max(MIN_INTERVAL, round(seconds / _PROBING / computing / own.all_reduces)))
         return apply(state, events.ProbePostponed(step + pause))
@@ -143,6 +143,12 @@ class LinkMonitor:
             if seconds > _PROBE_SECONDS + _PROBE_DELAYS * delay:
                 break
         return AllReduceCosts.from_timing(sizes, nbytes, seconds, delay), total
+
+
+def _time_cycle(state: RunState, active: Sequence[Participant]) -> float:
+    """Return what the busiest machine computes in a cycle; 0 without turns. Its mean step may be of earlier turns."""
+    turns = dict(enumerate(state.sharing.assignments[-1].turns)) if state.sharing.has_turns else {}
+    return max(turns.get(one.machine, 0) * one.report.whole_seconds for one in active)
 
 
 def _review_bits(state: RunState, sizes: Mapping[int, int]) -> int:
