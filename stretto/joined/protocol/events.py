@@ -450,7 +450,8 @@ def _change_mode(state: RunState, event: _ModeChange) -> RunState:
         case LocalStepsBegun():
             # Each return costs a copy of the optimizer state, so a link that keeps failing is probed ever later.
             may_recover = own.obstacle is not None and own.obstacle.cause is Cause.SLOW_LINK
-            probe_step = state.global_step + MIN_INTERVAL * 4 ** min(own.returns, 4) if may_recover else None
+            pause = MIN_INTERVAL * 4 ** min(own.returns, 4) * state.sharing.cycle_length
+            probe_step = state.global_step + pause if may_recover else None
             own = replace(own, until=state.global_step if own.step else 0, probe_step=probe_step, timings=())
         case LinkProbed(seconds):
             own = replace(own, bits=0, seconds=seconds, timings=())

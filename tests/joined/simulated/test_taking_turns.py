@@ -51,7 +51,7 @@ def test_a_machine_that_is_added_to_a_single_one_gets_turns(make):
 
 @pytest.mark.slow
 def test_the_interval_of_local_steps_counts_the_updates_of_the_fastest_machine():
-    cluster = run(forced(0.25, 1.05, steps=200), SLOW_LINK)
+    cluster = run(forced(0.25, 1.05, steps=200), jam(0, 1000, 400))
     state = last_state(cluster)
     assert history(cluster)[-1] == (4, 1) and set(count_batches(cluster)) == {1}
     assert state.all_reduce.until and not state.all_reduce.returns
