@@ -123,10 +123,11 @@ class Observer:
         changed = abs(after[:COUNTING] - before[:COUNTING]) > ROUNDING
         if (wrong := (changed & ~(self._sent & (abs(before[:COUNTING]) < ROUNDING))).any(0)).any():
             raise InvariantError(f"the shared weights of {name} count {self.steps[wrong.argmax()]} wrongly")
+        may_lack_turns = self.training.saves_every and self.snapshots[-1].state.sharing.turns_since
         uneven = []
         for row in np.flatnonzero(changed.any(1)):
             weights = {self.steps[cell].machine: float(after[row, cell]) for cell in np.flatnonzero(changed[row])}
-            if abs(sum(weights.values()) - 1) > ROUNDING:
+            if not (0 if may_lack_turns else 1 - ROUNDING) <= sum(weights.values()) <= 1 + ROUNDING:
                 uneven.append(weights)
         if len(uneven) > (lost if self.training.is_large else 0):
             raise InvariantError(f"{name} takes a mean in which the machines have the weights {uneven[-1]}")
