@@ -233,7 +233,7 @@ class StepLoop:
             )
             if controller.orders.has_whole_steps:
                 turn = controller.orders.turn
-                offer = replace(offer, is_whole=True) if turn is None else replace(offer, steps=turn.length)
+                offer = replace(offer, is_whole=turn is None, steps=1 if turn is None else turn.length)
             yield from self._offer(replace(offer, can_go_alone=self._has_first_batches))
             factor = controller.on_reduced(offered, command.answer)
             if not (indices := command.answer.recompute):

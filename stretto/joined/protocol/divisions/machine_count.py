@@ -11,7 +11,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from stretto.hooks.shared.reasons import Cause, because
-from stretto.hooks.shared.recipes import SLICES, TURNS
+from stretto.hooks.shared.recipes import SLICES
 from stretto.hooks.shared.tiles import EXACT
 from stretto.joined.protocol import events, trade_offs
 from stretto.joined.protocol.divisions import step_times

@@ -13,7 +13,7 @@ from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.hooks.shared.shortcuts import SLICING
 from stretto.joined.protocol import attendance, rates
 from stretto.joined.protocol.attendance import is_current
-from stretto.joined.protocol.divisions import can_share_steps, division_of
+from stretto.joined.protocol.divisions import can_share_steps, division_of, has_only_turns
 from stretto.joined.protocol.machine_use import MachineUse
 from stretto.joined.protocol.plan import Plan
 from stretto.joined.protocol.reporting.advice import advise_shares
@@ -243,7 +243,7 @@ class Notices:
         may_name_turns = before.round > 0 or SLICING in config.disabled_shortcuts  # (else the first lines do)
         if use.trainer is not None and before.use.trainer is None:
             data = plan.participants[0].report.data
-            obstacle = None if _shares_steps(config) else choose("auto", data.recipe, config.machines).reason
+            obstacle = choose("auto", data.recipe, config.machines).reason if has_only_turns(config) else None
             if SLICING in config.disabled_shortcuts and data.recipe.micro_batches == 1:
                 obstacle = because(Cause.NO_SLICES)
             line = describe_choice(self._name(use.trainer), plan.state.global_step, use.comparison, obstacle)
@@ -372,10 +372,6 @@ class Notices:
             self._say(text)
 
 
-def _shares_steps(config: RunConfig) -> bool:
-    return division_of(config).option != "turns"
-
-
 def _has_divided(state: RunState, config: RunConfig) -> bool:
     """Return whether the machines have begun to divide their work as the division says."""
-    return not state.use.is_undivided if _shares_steps(config) else state.sharing.has_turns
+    return state.sharing.has_turns if has_only_turns(config) else not state.use.is_undivided
