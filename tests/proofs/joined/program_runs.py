@@ -209,7 +209,7 @@ def run_alone(program, folder):
 def run_joined(program, folder, alone, options=""):
     """Return the tally of two machines, with a ``verdict``: "right", "warned", "refused", or what is wrong."""
     machines = [Machine(program, folder / str(number)) for number in range(2)]
-    command = joining(f"--local 2 {options}", f"env -C ../{{machine}} {program.train}")
+    command = joining(f"--local 2 {program.division} {options}", f"env -C ../{{machine}} {program.train}")
     code, output = machines[0].run(command, "train.log")
     wasted = max(machine.forget_earlier_starts() for machine in machines) if "scripts start again" in output else 0
     joined = tally(machines)

@@ -1,7 +1,7 @@
 """Others' training programs: where each comes from, its command, and how it loads what it has saved."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -37,6 +37,8 @@ class Program:
     """Words of the warning, if a machine evaluates only its share."""
     options: str = ""
     """For ``stretto join``, if the program does not work as it is."""
+    division: str = ""
+    """An option of each run. By default, one machine would make the few steps of a program that cannot share them."""
     prepare: str = ""
     """A command that makes the inputs for which the program's own packages are needed."""
     shares_steps: bool = False
@@ -453,3 +455,15 @@ PROGRAMS = {
         shares_steps=True,
     ),
 }
+_UNSHARED = (
+    "yolo",
+    "language-model-adamw",
+    "kohya",
+    "nnunet",
+    "open-clip",
+    "sentence-transformers",
+    "fastai",
+    "stable-baselines",
+    "streaming",
+)
+PROGRAMS |= {name: replace(PROGRAMS[name], division="--divide epochs") for name in _UNSHARED}

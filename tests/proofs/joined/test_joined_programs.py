@@ -54,7 +54,7 @@ def test_the_forecast_names_the_division_of_the_recorded_run(name, tmp_path):
     # Without its length, a tiny training would be taken for a long one.
     options = "" if expected == "epochs" else f"--steps {recorded_alone(name)['steps']}"
     machine = Machine(program, tmp_path)
-    plan = f"exec {sys.executable} -m stretto plan {options} --network 10gbit,200us --json plan.json"
+    plan = f"exec {sys.executable} -m stretto plan {program.division} {options} --network 10gbit,200us --json plan.json"
     code, output = machine.run(f"{plan} -- {program.train}", "plan.log")
     print(output)
     if code:
