@@ -24,6 +24,7 @@ class TurnGradients:
         self._controller = controller
         self._latest: list[tuple[Tensor, Tensor]] = []  # An idle step shows them, since a loop may log their norm.
         self._sum: list[tuple[Tensor, Tensor]] = []  # Of this machine's earlier turns in the cycle.
+        self._summed_step = 0
         self._norm: Tensor | None = None
         self._has_bypassed_scaler = False
 
@@ -56,13 +57,14 @@ class TurnGradients:
         """Make a backward pass. If the cycle's update comes later, keep the gradients from ``zero_grad()``."""
         controller = self._controller
         is_own_turn = controller.orders.turn is not None and not controller.work.is_idle
-        if is_own_turn:
+        if is_own_turn and self._summed_step != controller.counter.current_step:
             self._add_sum()
         self._latest = []
         proceed(*args, **kwargs)
         self._latest = self._list_gradients()
         if is_own_turn and controller.all_reduce.skips_update:
             self._sum = [(p, gradient.clone()) for p, gradient in self._latest]
+            self._summed_step = controller.counter.current_step
 
     def _add_sum(self) -> None:
         while self._sum:
