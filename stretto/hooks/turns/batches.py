@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from functools import partial
 from threading import get_ident
-from typing import Any
+from typing import Any, Final
+
+import torch
 
 from ..data.lazy_batches import load
 from ..data.passes import Pass
@@ -16,6 +18,9 @@ from ..shared.unrecorded import unrecorded
 from .kept import Kept
 from .rhythm import Rhythm
 from .window import BatchWindow
+
+_MOST_REPLACEMENTS: Final = 3
+"""A loop that asks for more in one step does not skip a bad batch, but has changed its rhythm."""
 
 
 class TurnIterator:
@@ -33,6 +38,7 @@ class TurnIterator:
         self._rhythm = rhythm
         self._window = BatchWindow(iterator, partial(data.loading.defer, current, current.find_loader(), iterator))
         self._number = 0
+        self._replacements = 0  # In this step.
         self._latest: list[tuple[int, Kept]] = []  # The loaded batches of one step, each with its place in the pass.
         self._script_writes = False
         self._prefetched: tuple[Assignment | None, int] = (None, 0)
@@ -44,6 +50,10 @@ class TurnIterator:
     @unrecorded
     def __next__(self) -> Any:
         self._rhythm.follow(self._controller.counter.global_step + 1, self._number)
+        if self._has_skipped_batch:
+            return self._replace()
+        if not self._rhythm.has_drawn_all:
+            self._replacements = 0
         batch = self._choose() if self._controller.orders.expects_turns else self._load_next()
         self._number += 1
         return batch
@@ -74,6 +84,20 @@ class TurnIterator:
         trains = current is self._progress.leading and get_ident() == self._progress.stepping_thread
         return trains and is_long and self._rhythm.per_step > 0
 
+    @property
+    def _has_skipped_batch(self) -> bool:
+        """Whether the loop has left a turn without its step. The other machines have not seen that batch."""
+        if self._controller.orders.turn is None or self._rhythm.per_step != 1 or not self._rhythm.has_drawn_all:
+            return False
+        return self._may_take_turns and self._replacements < _MOST_REPLACEMENTS and torch.is_grad_enabled()
+
+    def _replace(self) -> Any:
+        """Return a copy of a later batch, which does not count. So all machines still make the same steps."""
+        self._replacements += 1
+        batch = self._load_copy(self._window.reach(self._number + self._replacements + 1) - 1)
+        self._rhythm.take_back()
+        return batch
+
     def _choose(self) -> Any:
         rhythm = self._rhythm
         if rhythm.has_drawn_all or (turn := self.find_turn(step := rhythm.find_step(self._number))) is None:
@@ -87,8 +111,11 @@ class TurnIterator:
             if not (self._number - number) % rhythm.per_step and kept.is_intact:
                 self.has_repeated = True
                 return kept.repeat()
-        # The same batch may yet have its turn here, so the script gets a copy.
-        return self._keep(Kept(self._window.load(self._number), is_known_to_write=True).repeat())
+        return self._load_copy(self._number)
+
+    def _load_copy(self, number: int) -> Any:
+        """The same batch may yet have its turn here."""
+        return self._keep(Kept(self._window.load(number), is_known_to_write=True).repeat())
 
     def _load_next(self) -> Any:
         batch = self._window.load(self._number)

@@ -11,6 +11,8 @@ from ..calls.trees import list_tensors
 from ..data.passes import Pass
 
 _WATCHED_STEPS: Final = range(1, 5)
+_FREE_SKIPS: Final = 8
+_STEPS_PER_SKIP: Final = 50
 
 
 class Rhythm:
@@ -28,6 +30,7 @@ class Rhythm:
         self._counts: list[int] = []  # Of the first two steps.
         self._drawn_before_step = 0
         self._watched: list[ref[Tensor]] = []
+        self._skips = 0
         self.per_step = 0
         self.first_step = 0
         self.is_regular = True
@@ -49,6 +52,12 @@ class Rhythm:
     def has_drawn_all(self) -> bool:
         """Whether the present step has got its batches. A loop that asks for more has skipped one."""
         return self._pass.drawn - self._drawn_before_step >= self.per_step
+
+    def take_back(self) -> None:
+        """Do not count the latest batch, which the loop has skipped. A regular loop does that rarely."""
+        self._pass.drawn -= 1
+        self._skips += 1
+        self.is_regular &= self._skips <= _FREE_SKIPS + self._pass.steps // _STEPS_PER_SKIP
 
     def find_number(self, step: int) -> int:
         """Return that of the first batch of a step."""

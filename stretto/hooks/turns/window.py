@@ -55,12 +55,23 @@ class BatchWindow:
             StopIteration: the pass has ended before it.
         """
         if number in self._batches:
-            return load(self._batches[number])
+            try:
+                return load(self._batches[number])
+            except Exception:
+                self._replace(number)
+                raise
         if self._has_ended:
             raise StopIteration
         batch = next(self._lazy or self._iterator)
         self._end += 1
         return batch
+
+    def _replace(self, number: int) -> None:
+        """A script that catches the error of a batch gets a neighbor next, and so keeps the others' place."""
+        if others := [batch for batch in self._batches.values() if batch is not self._batches[number]]:
+            self._batches[number] = others[-1]
+        else:
+            del self._batches[number]
 
     def forget_before(self, number: int) -> None:
         while self._batches and (oldest := next(iter(self._batches))) < number:
