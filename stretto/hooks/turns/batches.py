@@ -82,7 +82,7 @@ class TurnIterator:
         current = self._pass
         is_long = current.length is None or current.length >= LEAST_STEPS * self._rhythm.per_step
         trains = current is self._progress.leading and get_ident() == self._progress.stepping_thread
-        return trains and is_long and self._rhythm.per_step > 0
+        return trains and is_long and self._rhythm.per_step > 0 and not self._rhythm.has_queue
 
     @property
     def _has_skipped_batch(self) -> bool:

@@ -11,6 +11,8 @@ from ..calls.trees import list_tensors
 from ..data.passes import Pass
 
 _WATCHED_STEPS: Final = range(1, 5)
+_QUEUED: Final = range(2, 9)
+"""So many further batches in the first step wait in a queue. More were skipped, as in a resume."""
 _FREE_SKIPS: Final = 8
 _STEPS_PER_SKIP: Final = 50
 
@@ -47,6 +49,14 @@ class Rhythm:
         if len(self._counts) == 2 and self.is_regular and not self.per_step:
             self.per_step = self._counts[1]
             self.first_step = self.find_step(number - 1) + 1
+
+    @property
+    def has_queue(self) -> bool:
+        """Whether the loop may hold several batches for later steps."""
+        if not self._counts:
+            return False
+        second = self.per_step or self._pass.drawn - self._drawn_before_step
+        return self._counts[0] - second in _QUEUED
 
     @property
     def has_drawn_all(self) -> bool:

@@ -86,6 +86,8 @@ class TurnsWithLoader:
             "a step draws from several loaders": sum(map(self._feeds_each_step, self._rhythms)) > 1,
             "the loop begins a pass over its loader for each step": draws_anew,
             "the steps do not each draw as many batches": lacks_batch or not rhythm.is_regular,
+            "the loop draws several batches ahead": rhythm.has_queue,
+            "the loader saves its position, or has in_order=False": not current.may_be_shortened,
             _KEEPS_BATCHES: rhythm.are_batches_kept,
             _OTHER_INPUTS: self._misfits >= _PATIENCE and not self._is_forced,
         }
