@@ -55,6 +55,7 @@ class TurnsWithLoader:
 
         self._step: int | None = None  # The one in progress, while the run has turns.
         self._batches = 0
+        self._has_gradients = False  # That await an optimizer.
         self._generators: list[GeneratorStates] = []  # At each batch of the latest step that was computed.
         self._before_repeating: GeneratorStates | None = None
 
@@ -104,7 +105,11 @@ class TurnsWithLoader:
             return
         rhythm = self._rhythms[current]
         rhythm.watch(batch)
-        if current is not self._data.progress.leading or get_ident() != self._data.progress.stepping_thread:
+        if get_ident() != self._data.progress.stepping_thread:
+            return
+        if current is not self._data.progress.leading:
+            if current.drawn == 1 and current.drew_with_gradients and not self._has_gradients:
+                self._end_step()  # The loop has left its pass with a batch in hand, and begins another.
             return
         if iterator.has_repeated and rhythm.are_batches_kept:
             raise UsageError(
@@ -157,6 +162,7 @@ class TurnsWithLoader:
                 return self._outputs.record(module, call)
 
     def backward(self, proceed: Function, /, *args: Any, **kwargs: Any) -> None:
+        self._has_gradients = True
         if self._step is None:
             proceed(*args, **kwargs)
         elif self._controller.work.is_idle and self._outputs.pop_may_skip_backward():
@@ -165,7 +171,11 @@ class TurnsWithLoader:
             self._gradients.compute(proceed, *args, **kwargs)
 
     def after_update(self) -> None:
-        if self._controller.counter.is_step_complete:
+        """An optimizer that steps now and then belongs to the turn. But a newcomer may join at any sync point."""
+        counter = self._controller.counter
+        self._has_gradients = False
+        may_go_on = counter.calls.may_go_on and counter.global_step == self._step and not self._controller.syncs.is_due
+        if counter.is_step_complete and not may_go_on:
             self._end_step()
 
     def _end_step(self) -> None:
