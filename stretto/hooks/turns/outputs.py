@@ -122,14 +122,13 @@ class TurnOutputs:
 @contextmanager
 def keeping_statistics(module: nn.Module) -> Iterator[None]:
     """Inside, batch norm does not count the batch, which it has seen before or which is another machine's."""
-    norms = [one for one in module.modules() if isinstance(one, NormBase) and one.training and one.track_running_stats]
-    for norm in norms:
-        norm.track_running_stats = False
+    norms = [one for one in module.modules() if isinstance(one, NormBase) and one.training]
+    statistics = [(x, x.clone()) for norm in norms for x in norm.buffers(recurse=False)]
     try:
         yield
     finally:
-        for norm in norms:
-            norm.track_running_stats = True
+        for x, before in statistics:
+            x.data.copy_(before)  # (autograd has saved it, and must not notice)
 
 
 def _is_evaluation(module: nn.Module, call: Call) -> bool:
