@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final
-from weakref import WeakKeyDictionary, WeakSet, ref
+from weakref import WeakValueDictionary, ref
 
 import torch
 from torch import Tensor, nn
@@ -16,16 +16,15 @@ from ..calls.call import Call
 from ..calls.trees import list_tensors, outline
 from ..data.random_streams import RandomStreams
 from ..intercept import points
-from ..shared.counters import read_counters
 from ..shared.torch_internals import NormBase
 from .generators import GeneratorStates
 from .kept import Kept
+from .memory import ModelMemory
 
 _SAMPLED: Final = 61
 """So many elements of each input are compared."""
 _MOST_WITHOUT_GRADIENTS: Final = 8
 """More such calls for one batch are an evaluation."""
-_WATCHED_CALLS: Final = 2
 
 
 @dataclass
@@ -51,8 +50,8 @@ class TurnOutputs:
         self._unused: dict[object, deque[_Result]] = {}
         self._calls_without_gradients = 0
         self._script_writes = False
-        self._watched = WeakKeyDictionary[nn.Module, int]()
-        self._counting = WeakSet[nn.Module]()
+        self._returned = WeakValueDictionary[int, Tensor]()  # The outputs with a graph that the script still has.
+        self.memory = ModelMemory()
         self._has_repeated = False
         self._is_inspected = False
         self.has_other_inputs = False
@@ -84,10 +83,11 @@ class TurnOutputs:
             return call.make()
         key = _identify(module, call)
         samples = _sample_inputs(call)
-        with self._watching_counters(module):
+        with self.memory.watching(module, call):
             outputs = call.make()
         result = _Result(samples, Kept(outputs, is_known_to_write=self._script_writes), GeneratorStates(self._streams))
         _watch_graph(outputs, ref(result))
+        self._returned.update({id(x): x for x in list_tensors(outputs) if x.grad_fn is not None})
         self._results.setdefault(key, []).append(result)
         return outputs
 
@@ -95,7 +95,7 @@ class TurnOutputs:
         """Return the result of the same call in the last turn. Without one, make the call."""
         self._is_inspected |= _wants_input_gradient(call)
         found = self._unused.get(_identify(module, call))
-        if found and self._fits(result := found.popleft(), call) and module not in self._counting:
+        if found and self._fits(result := found.popleft(), call) and module not in self.memory.counting:
             self._has_repeated |= call.has_gradients
             result.generators.restore()
             return result.outputs.repeat()
@@ -105,18 +105,9 @@ class TurnOutputs:
     def _fits(self, result: _Result, call: Call) -> bool:
         if result.needs_graph or not result.outputs.is_intact:
             return False
+        self.has_other_inputs |= any(x.requires_grad and id(x) in self._returned for x in call.other_tensors)
         self.has_other_inputs |= not all(map(torch.equal, result.samples, _sample_inputs(call)))
         return not self.has_other_inputs
-
-    @contextmanager
-    def _watching_counters(self, module: nn.Module) -> Iterator[None]:
-        """A model that counts its calls, as for a warm-up, must get all of them."""
-        self._watched[module] = calls = self._watched.get(module, 0) + 1
-        before = [*map(read_counters, module.modules())] if calls <= _WATCHED_CALLS else []
-        yield
-        for counters, one in zip(before, module.modules(), strict=False):
-            if any(counters.get(name) == count - 1 for name, count in read_counters(one).items()):
-                self._counting.add(module)
 
 
 @contextmanager

@@ -10,10 +10,12 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakValueDictionary, proxy
 
 from torch import nn
+from torch.utils.data import RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
 from ..calls.call import Call
 from ..data.passes import Pass
 from ..data.rank_data import RankData
+from ..data.sources import sampler_of
 from ..intercept import points
 from ..intercept.patch import Function
 from ..shared.errors import UsageError
@@ -29,8 +31,10 @@ from .outputs import TurnOutputs, keeping_statistics
 from .rhythm import Rhythm
 
 _PATIENCE: Final = 8
-"""So many idle steps in a row may give the model other inputs."""
+"""After so many turns in a row, an idle step may give the model other inputs."""
 _KEEPS_BATCHES: Final = "the script keeps its batches, as itertools.cycle() does"
+_SHUFFLING: Final = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
+_KEEPS_STATE: Final = "the model keeps a tensor from each batch, and the batches may continue each other"
 _OTHER_INPUTS: Final = (
     "the model gets other inputs for the same batch, as from a generator of the script's own or from the batch before"
 )
@@ -52,6 +56,7 @@ class TurnsWithLoader:
         self._gradients = gradients
         self._is_installed = False
         self._misfits = 0
+        self._has_misfit: bool | None = None  # Of the idle steps since the last turn, if there were any.
 
         self._step: int | None = None  # The one in progress, while the run has turns.
         self._batches = 0
@@ -91,8 +96,16 @@ class TurnsWithLoader:
             "the loader saves its position, or has in_order=False": not current.may_be_shortened,
             _KEEPS_BATCHES: rhythm.are_batches_kept,
             _OTHER_INPUTS: self._misfits >= _PATIENCE and not self._is_forced,
+            _KEEPS_STATE: self._may_keep_state and not self._is_forced,
         }
         return next(filter(obstacles.get, obstacles), "")
+
+    @property
+    def _may_keep_state(self) -> bool:
+        if not self._outputs.memory.keeps_activations or (current := self._data.progress.leading) is None:
+            return False
+        loader = current.find_loader()
+        return loader is None or not isinstance(sampler_of(loader), _SHUFFLING)
 
     def _feeds_each_step(self, current: Pass) -> bool:
         is_recent = current.last_step == self._data.progress.steps and not current.finished
@@ -146,6 +159,7 @@ class TurnsWithLoader:
 
     def _forget_last_turn(self) -> None:
         if self._is_installed:
+            self._judge_last_turn()
             self._generators = []
             self._outputs.forget()
             self._gradients.begin_computing()
@@ -185,7 +199,14 @@ class TurnsWithLoader:
             return
         self._before_repeating.restore()
         self._before_repeating = None
-        self._misfits = self._misfits + 1 if self._outputs.has_other_inputs else 0
+        self._has_misfit = self._has_misfit or self._outputs.has_other_inputs
+
+    def _judge_last_turn(self) -> None:
+        if self._has_misfit is not None and self._misfits < _PATIENCE:
+            self._misfits = self._misfits + 1 if self._has_misfit else 0
+        self._has_misfit = None
+        if self._is_forced and self._may_keep_state:
+            self._say_once(f"Turns may break the model's sequences, because {_KEEPS_STATE}")
         if self._misfits == _PATIENCE and self._is_forced:
             self._say_once(
                 f"Turns save little time, because {_OTHER_INPUTS}. If the model carries a state from batch to batch, "
