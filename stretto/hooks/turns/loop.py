@@ -15,6 +15,7 @@ from ..shared.features import Feature
 from ..shared.shortcuts import TURN_TAKING
 from ..shared.torch_internals import count_ranks
 from .gradients import TurnGradients
+from .optimizers import IdleOptimizers
 from .with_loader import TurnsWithLoader
 from .without_loader import TurnsWithoutLoader
 
@@ -26,6 +27,7 @@ class TurnLoop:
         self._rank = rank
         self._data = data
         self._controller = data.controller
+        self._optimizers = IdleOptimizers(rank, data.controller)
         gradients = TurnGradients(rank, data.controller)
         self._with_loader = TurnsWithLoader(data, gradients, say, is_forced=is_forced)
         self._without_loader = TurnsWithoutLoader(rank, data, gradients, say)
@@ -36,7 +38,8 @@ class TurnLoop:
         self._data.find_turn_obstacle = self._find_obstacle
         points.BATCH.set(Feature.TURNS, self._with_loader.on_batch)
         points.BACKWARD.set(Feature.TURNS, self._backward)
-        points.AFTER_UPDATE.set(Feature.TURNS, lambda: self._turns.after_update())  # noqa: PLW0108  (it may change)
+        points.BEFORE_UPDATE.set(Feature.TURNS, self._before_update)
+        points.AFTER_UPDATE.set(Feature.TURNS, self._after_update)
         points.AFTER_SYNC.set(Feature.TURNS, self._after_sync)
 
     @property
@@ -45,6 +48,14 @@ class TurnLoop:
 
     def _backward(self, proceed: Function, /, *args: Any, **kwargs: Any) -> None:
         self._turns.backward(proceed, *args, **kwargs)
+
+    def _before_update(self) -> None:
+        self._without_loader.before_update()
+        self._optimizers.before_update()
+
+    def _after_update(self) -> None:
+        self._optimizers.after_update()
+        self._turns.after_update()
 
     def _after_sync(self) -> None:
         if self._data.lacks_loader and self._controller.training.draws_batches:
@@ -57,6 +68,7 @@ class TurnLoop:
             "the script has failed while it took turns": TURN_TAKING in self._data.shortcuts.disabled,
             "the script has several ranks on a machine": count_ranks() > 1,
             "the optimizer's gradients cannot be reached": self._controller.all_reduce.hides_gradients,
+            "the optimizer changes weights that have no gradient": self._optimizers.move_weights,
             "the model generates its own data": self._controller.training.recipe.generates,
             "L-BFGS decides by the value of the loss": any(isinstance(x, LBFGS) for x in self._rank.optimizers),
             "the loop has no DataLoader, and the run shares its steps": self._data.lacks_loader and is_settled,

@@ -15,12 +15,10 @@ from ..accumulation.forward_state import ForwardState
 from ..calls.call import is_ordinary
 from ..data.random_streams import CommonState
 from ..data.rank_data import RankData
-from ..intercept import points
 from ..intercept.patch import Function
 from ..script.rank import Rank
 from ..shared.cycles import Turn, find_turn_in_order
 from ..shared.errors import UsageError
-from ..shared.features import Feature
 from ..shared.seeds import derive_seed
 from ..shared.shortcuts import TURN_TAKING
 from .gradients import TurnGradients
@@ -47,6 +45,9 @@ class TurnsWithoutLoader:
     def find_obstacle(self) -> str:
         return "" if self._is_regular and self._has_one_optimizer else _SEVERAL_PASSES
 
+    def before_update(self) -> None:
+        self._forwards.before_update()
+
     def after_update(self) -> None:
         controller = self._controller
         if controller.counter.global_step > 1 and not controller.orders.fast_forwards(controller.counter.global_step):
@@ -65,7 +66,6 @@ class TurnsWithoutLoader:
             self._is_installed = True
             self._gradients.install()
             self._forwards.install()
-            points.BEFORE_UPDATE.set(Feature.TURNS, self._forwards.before_update)
         controller.orders.set_turn(turn := find_turn_in_order(assignment, controller.training.machine, step))
         if turn.batch is not None:
             self._gradients.begin_computing()
