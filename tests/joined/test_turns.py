@@ -293,7 +293,7 @@ def test_a_loop_without_a_loader_catches_up_and_has_a_loss_of_the_right_size(run
     ended = run("indexing", TURNS, killed_at=20, waits_from=20)
     saved = ended.saved(1)
     assert "machine 1 has caught up" in ended.said and "again" not in ended.said
-    assert saved["weights"]["weight"].lt(EPOCHS).sum() <= 3 * BATCH
+    assert saved["weights"]["weight"].lt(EPOCHS).sum() <= 4 * BATCH  # (the last cycle may lack its update)
     assert saved["loss"] == pytest.approx(-SAMPLES, rel=0.1)
 
 

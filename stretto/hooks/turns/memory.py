@@ -50,5 +50,6 @@ def _read_counts(layer: nn.Module) -> dict[str, float]:
 def _find_activations(layer: nn.Module, call: Call) -> dict[int, Tensor]:
     """Return its tensors that may have a row for each sample, by ``id``. The batch is the first or second dimension."""
     sizes = {size for x in call.other_tensors if not x.is_nested for size in x.shape[:2]}
-    held = (x for x in list_tensors(vars(layer)) if not (isinstance(x, nn.Parameter) or x.is_nested))
+    attributes = [x for x in vars(layer).values() if isinstance(x, (Tensor, list, tuple))]
+    held = (x for x in (*list_tensors(attributes), *layer.buffers(recurse=False)) if not x.is_nested)
     return {id(x): x for x in held if x.ndim > 1 and sizes.intersection(x.shape[:2])}
