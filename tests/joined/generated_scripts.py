@@ -18,11 +18,16 @@ from torch.utils import data
 
 WORDS = 12
 LENGTH = 6
+SEEN = {"rates": [], "losses": []}
 
 
 @dataclass(frozen=True)
 class Training:
-    """``failure`` hits the machine ``victim`` in its forward pass number ``failure_at``."""
+    """``failure`` hits the machine ``victim`` in its forward pass number ``failure_at``.
+
+    If it ``is_linear``, the gradients do not depend on the weights, and SGD just adds them up.
+    From step ``waits_from`` on, the script is slow until a spare is admitted.
+    """
 
     loop: str = "trainer"
     machines: int = 2
@@ -52,10 +57,17 @@ class Training:
     completions: int = 2
     loss: str = "mean"
     habit: str = ""
+    is_linear: bool = False
+    reads_losses: bool = False
+    waits_from: int = 0
 
     @property
     def is_sliced(self):
         return self.accumulate < self.machines
+
+    @property
+    def max_norm(self):
+        return 1e6 if self.is_linear else 0.7
 
     @property
     def steps(self):
@@ -142,6 +154,33 @@ def draw_accumulating(seed):
         "last_step": rng.choice([-1, -1, 11]),
         "failure": rng.choice(["", "", "restart", "loss"]),
         "failure_at": 4 * accumulate + rng.randint(1, 4),  # (earlier micro-batches cannot be recomputed)
+    }
+
+
+def draw_turns(seed):
+    """Return the changes that give a seed's training epochs that are long enough for turns."""
+    rng = random.Random(f"turns {seed}")
+    loop = rng.choice(["plain", "plain", "trainer", "accelerate", "lightning"])
+    accumulate = rng.choice([1, 1, 2, 3])
+    batch = rng.choice([1, 4, 5])
+    order = "no loader" if loop == "plain" and accumulate == 1 and rng.random() < 0.3 else draw(seed).order
+    return {
+        "loop": loop,
+        "model": rng.choice(["own", "causal"]) if loop == "trainer" else "own",
+        "masks": rng.random() < 0.5 and accumulate == 1,
+        "habit": rng.choice(["", "clips", "prints", "prints first"]),
+        "optimizers": rng.choice([1, 1, 2]) if loop in ("plain", "accelerate") and order != "no loader" else 1,
+        "accumulate": accumulate,
+        "batch": batch,
+        "samples": rng.randint(26 * batch * accumulate, 32 * batch * accumulate),
+        "order": order,
+        "epochs": 3,
+        "last_step": rng.randint(70, 77) if (loop, order) == ("trainer", "stream") or rng.random() < 0.2 else -1,
+        "lr_factor": 0.2,
+        "is_linear": rng.random() < 0.7,
+        "reads_losses": True,
+        "failure": rng.choice(["", "", "", "restart", "loss"]),
+        "failure_at": rng.randint(8 * accumulate, 22 * accumulate),
     }
 
 
@@ -286,6 +325,23 @@ def make_model():
     return (transformers.LlamaForCausalLM if T.model == "causal" else transformers.LlamaForTokenClassification)(config)
 
 
+class FirstValue(nn.Module):
+    """The model computes with the first value of a weight, whatever the optimizer adds to it."""
+
+    def __init__(self, weight):
+        super().__init__()
+        self.first = weight.tolist()
+
+    def forward(self, weight):
+        return torch.tensor(self.first) + (weight - weight.detach())
+
+
+def make_linear(model):
+    for module in list(model.modules()):
+        for name, weight in list(module.named_parameters(recurse=False)):
+            nn.utils.parametrize.register_parametrization(module, name, FirstValue(weight))
+
+
 class Fate:
     """A forward hook. About one sample in fifty overflows under a scaler, or is a hard one."""
 
@@ -300,7 +356,7 @@ class Fate:
                 self._die()
             return
         factor = 1.0
-        if (inputs["input_ids"][:, :2].sum(1) <= 1).any():
+        if (inputs["input_ids"][:, :2].sum(1) <= 1).any() and not T.is_linear:
             factor = torch.inf if T.precision == "scaled" else 1e4 if T.twist == "hard sample" else 1.0
         if self.strikes():
             factor *= {"nan": torch.nan, "garbage": -1e4}.get(T.failure, 1.0)
@@ -329,13 +385,26 @@ class Fate:
 
 def make_optimizers(model):
     groups = [list(model.parameters())[first :: T.optimizers] for first in range(T.optimizers)]
+    if T.is_linear:
+        return [torch.optim.SGD(group, 0.03) for group in groups]
     if T.is_adam:
         return [torch.optim.AdamW(group, 0.01 * T.lr_factor, eps=1e-2) for group in groups]
     return [torch.optim.SGD(group, 0.03 * T.lr_factor, momentum=0.8) for group in groups]
 
 
 def make_schedule(optimizer):
-    return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (1 + 0.05 * step))
+    def find_factor(step):
+        SEEN["rates"].append(optimizer.param_groups[0]["lr"])
+        if 0 < T.waits_from <= step and MACHINE == "0" and not IS_BACK and not Path("admitted").exists():
+            time.sleep(0.5)
+        return 1 / (1 + (1e-8 if T.is_linear else 0.05) * step)
+
+    return torch.optim.lr_scheduler.LambdaLR(optimizer, find_factor)
+
+
+def read_loss(loss):
+    if T.reads_losses:
+        SEEN["losses"].append(loss.item())
 
 
 def make_scaler():
@@ -380,6 +449,7 @@ def plain(model):
             if T.habit == "prints first":
                 assert loss.item() >= 0
             scaler.scale(loss).backward(retain_graph=T.habit == "retains graphs")
+            read_loss(loss)
             if T.habit == "prints":
                 assert loss.item() >= 0 and (outputs["logits"].argmax(2) == batch["labels"]).float().mean() <= 1
             if number % T.accumulate and (spans_epochs or number < length):
@@ -387,7 +457,7 @@ def plain(model):
             for optimizer in optimizers:
                 if T.habit == "clips":
                     scaler.unscale_(optimizer)
-                    nn.utils.clip_grad_norm_(optimizer.param_groups[0]["params"], 0.7)
+                    nn.utils.clip_grad_norm_(optimizer.param_groups[0]["params"], T.max_norm)
                 scaler.step(optimizer)
                 optimizer.zero_grad()
             scaler.update(2.0 if T.twist == "other scale" and IS_VICTIM else None)
@@ -415,8 +485,9 @@ def accelerate(model):
                     loss.register_hook(lambda _: accelerator.save_model(model, "rescued"))
                 if not (T.twist == "skips" and steps and batch["input_ids"][0, 0] < 3):
                     accelerator.backward(loss)
+                read_loss(loss)
                 if (accelerator.sync_gradients and T.optimizers == 1) or T.twist == "clips early":
-                    accelerator.clip_grad_norm_(model.parameters(), 0.7)
+                    accelerator.clip_grad_norm_(model.parameters(), T.max_norm)
                 for optimizer in [optimizers[number // T.accumulate % 2]] if T.twist == "turns" else optimizers:
                     optimizer.step()
                     optimizer.zero_grad()
@@ -471,6 +542,7 @@ def trainer(model):
         save_strategy=strategy,
         save_steps=7,
         logging_steps=1,
+        max_grad_norm=T.max_norm if T.is_linear else 1.0,
         report_to=[],
         disable_tqdm=True,
         use_cpu=True,
@@ -493,6 +565,7 @@ def trainer(model):
     training.train()
     if T.evaluates and T.has_metrics:
         training.evaluate()
+    SEEN["losses"] += [entry["loss"] for entry in training.state.log_history if "loss" in entry]
     return read_logs(training)
 
 
@@ -547,6 +620,7 @@ def lightning(model):
         def training_step(self, batch):
             with torch.autocast("cpu", enabled=T.precision == "bfloat16"):
                 loss = self.model(**batch)["loss"]
+            read_loss(loss)
             self.log("loss", loss, on_step=False, on_epoch=True)
             return loss
 
@@ -570,7 +644,7 @@ def lightning(model):
         accumulate_grad_batches=1 if is_scheduled else T.accumulate,
         callbacks=[pl.callbacks.GradientAccumulationScheduler({0: T.accumulate, 1: 2})] if is_scheduled else [],
         plugins=[pl.plugins.MixedPrecision("16-mixed", "cpu", make_scaler())] if T.precision == "scaled" else [],
-        gradient_clip_val=0.7,
+        gradient_clip_val=T.max_norm,
         default_root_dir=f"out-{MACHINE}",
         limit_val_batches=float(T.evaluates),
         enable_checkpointing=T.evaluates,
@@ -597,6 +671,8 @@ def main():
         sys.exit(1)
     torch.manual_seed(0)
     model = make_model()
+    if T.is_linear:
+        make_linear(model)
     if T.twist == "last bit" and IS_VICTIM:
         model[2].weight.data.view(torch.int32)[0, 0] += 1
     if T.loop != "grpo":
@@ -609,7 +685,7 @@ def main():
         os._exit(0)
     if CHILD:
         os.waitpid(CHILD, 0)
-    torch.save({"weights": weights, "update": update, "logged": logged, **vars(FATE)}, f"{MACHINE}.pt")
+    torch.save({"weights": weights, "update": update, "logged": logged, **SEEN, **vars(FATE)}, f"{MACHINE}.pt")
 
 
 if __name__ == "__main__":
