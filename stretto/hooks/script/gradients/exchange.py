@@ -183,7 +183,7 @@ class GradientExchange:
 
         def obey(order: Order, memory: Tensor) -> None:
             if isinstance(order, WriteGradients):
-                tiled.write(memory, order, weight, has_samples=offer.fraction > 0)
+                tiled.write(memory, order, weight, has_samples=self._has_samples(offer.fraction))
             else:
                 assert isinstance(order, ReadGradients)
                 tiled.read(memory, order, connection.map_summands(order.summands))
@@ -237,7 +237,7 @@ class GradientExchange:
         scale = _find_scale(scaler)
         weight = contribution.weight / scale
         with torch.no_grad(), self._clock.stopped():
-            written = self._write_ahead(tiled, weight, has_samples=contribution.fraction > 0)
+            written = self._write_ahead(tiled, weight, has_samples=self._has_samples(contribution.fraction))
             offer = contribution.to_message(
                 rank=connection.rank,
                 ranks=connection.ranks,
@@ -269,6 +269,10 @@ class GradientExchange:
         if not answer.recompute:
             self._reduced = (self._reduced or set()) | {id(p) for p in tiled.parameters if p.grad is not None}
         return answer
+
+    def _has_samples(self, fraction: float) -> bool:
+        """If all turns of a short cycle are lost, the gradients must be zero. A ``GradScaler`` refuses None."""
+        return fraction > 0 or self._controller.orders.turn is not None
 
     def _describe_samples(self) -> dict[str, Any]:
         orders = self._controller.orders
