@@ -36,6 +36,21 @@ def skipping(model, optimizer):
             step(model, optimizer, batch)
 
 
+def skipping_prepared(model, optimizer):
+    """Accelerate's loader reads one batch ahead."""
+    from accelerate import Accelerator
+
+    for batch in Accelerator(cpu=True).prepare(DataLoader(Numbers(), BATCH, shuffle=True)):
+        if BAD not in batch["index"]:
+            step(model, optimizer, batch)
+
+
+def resuming(model, optimizer, skipped):
+    for number, batch in enumerate(DataLoader(Numbers(), BATCH, shuffle=True)):
+        if number >= skipped:
+            step(model, optimizer, batch)
+
+
 class Damaged(Numbers):
     def __getitem__(self, index):
         if index == BAD:
@@ -282,10 +297,21 @@ def test_each_sample_is_trained_once(run, loop, options, arguments):
     assert "again" not in ended.said
 
 
-@pytest.mark.parametrize(("loop", "passes"), [("skipping", EPOCHS), ("catching", 1), ("overflowing", EPOCHS)])
+@pytest.mark.parametrize(
+    ("loop", "passes"), [("skipping", EPOCHS), ("skipping_prepared", 1), ("catching", 1), ("overflowing", EPOCHS)]
+)
 def test_a_bad_batch_that_one_machine_sees_changes_only_a_neighbor(run, loop, passes):
     weight = read_equal_weights(run(loop, TURNS))["weight"]
     assert weight[BAD] == 0 and weight.ne(passes).sum() <= 2 * BATCH * passes
+
+
+def test_a_loop_that_only_seems_to_draw_ahead_ends_the_turns_of_its_pass(run):
+    assert "stop taking turns" in run("resuming", TURNS, skipped=1).said
+
+
+def test_a_loop_that_counts_off_its_first_batches_trains_the_others_once(run):
+    weight = read_equal_weights(run("resuming", TURNS, skipped=20))["weight"]
+    assert weight.eq(1).sum() == weight.sum() == SAMPLES - 20 * BATCH
 
 
 def test_a_pass_does_not_inherit_the_turn_in_which_the_loop_has_left_the_one_before(run):

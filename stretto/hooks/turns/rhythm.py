@@ -51,6 +51,11 @@ class Rhythm:
             self.first_step = self.find_step(number - 1) + 1
 
     @property
+    def prefetches(self) -> bool:
+        """Whether the loop seems to be one batch ahead, as if it copied to its GPU in a side stream."""
+        return self.per_step > 0 and self._counts[0] == self.per_step + 1
+
+    @property
     def has_queue(self) -> bool:
         """Whether the loop may hold several batches for later steps."""
         if not self._counts:
@@ -71,8 +76,7 @@ class Rhythm:
 
     def find_number(self, step: int) -> int:
         """Return that of the first batch of a step."""
-        prefetches = self._counts[0] == self.per_step + 1  # As a loop does that copies to its GPU in a side stream.
-        return self._pass.discarded + self._drawn_before_step - prefetches + (step - self._step) * self.per_step
+        return self._pass.discarded + self._drawn_before_step - self.prefetches + (step - self._step) * self.per_step
 
     def find_step(self, number: int) -> int:
         return self._step + (number - self.find_number(self._step)) // self.per_step

@@ -205,6 +205,11 @@ class TurnsWithLoader:
         if self._has_misfit is not None and self._misfits < _PATIENCE:
             self._misfits = self._misfits + 1 if self._has_misfit else 0
         self._has_misfit = None
+        if self._misfits == _PATIENCE and (current := self._data.progress.leading) is not None:
+            rhythm = self._rhythms.get(current)
+            if rhythm is not None and rhythm.prefetches:  # It may have put its first batch aside instead.
+                rhythm.is_regular = False
+                self._misfits = 0
         if self._is_forced and self._may_keep_state:
             self._say_once(f"Turns may break the model's sequences, because {_KEEPS_STATE}")
         if self._misfits == _PATIENCE and self._is_forced:
