@@ -395,7 +395,7 @@ def make_optimizers(model):
 def make_schedule(optimizer):
     def find_factor(step):
         SEEN["rates"].append(optimizer.param_groups[0]["lr"])
-        if 0 < T.waits_from <= step and MACHINE == "0" and not IS_BACK and not Path("admitted").exists():
+        if 0 < T.waits_from <= step and MACHINE == "0" and not Path("admitted").exists():
             time.sleep(0.5)
         return 1 / (1 + (1e-8 if T.is_linear else 0.05) * step)
 

@@ -90,7 +90,7 @@ def test_the_default_changes_to_turns_and_back_and_trains_each_batch_once(compar
     has_no_slices = changes["batch"] == 1 or changes["order"] in ("stream", "no loader")
     if (rng.random() < 0.3 or has_no_slices) and changes["accumulate"] == 1:
         monkeypatch.setattr(trade_offs, "prefers_one_machine", lambda *_: True)
-        changes |= {"waits_from": 20, "epochs": 5, "last_step": 125 if changes["last_step"] > 0 else -1}
+        changes |= {"waits_from": 20, "victim": 1, "epochs": 5, "last_step": 125 if changes["last_step"] > 0 else -1}
     elif rng.random() < 0.6:
         monkeypatch.setattr(TurnChoice, "have_failed", lambda self, _: self._step >= 45)
     monkeypatch.setattr("stretto.joined.protocol.divisions.step_times._NOISE_SECONDS", 1e3)
