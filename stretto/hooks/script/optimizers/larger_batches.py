@@ -1,22 +1,79 @@
-"""The settings of an optimizer whose update stands for several steps, with the mean gradient of their batches."""
+"""The settings of an optimizer whose update stands for several steps, with the mean gradient of their batches.
+
+SGD must go N times as far with each gradient. N times its rate does that, but diverges without batch norm: the
+curvature limits the rate, however large the batch. A higher momentum goes as far, and does not lower that limit.
+
+An optimizer that normalizes its gradients gains √N from their lower noise, and gets √N times its rate. Weight decay
+stays as it is. Raising a decoupled one, to make up for the missing updates, ended at higher losses.
+
+``benchmarks/learning/turns.py`` measures these rules.
+"""
 
 from __future__ import annotations
 
 import math
+import re
 from typing import Any, Final
 
-from torch.optim import Optimizer
+from torch.optim import SGD, Optimizer
 
-_WARM_UP_UPDATES: Final = 100
+from .momentum import orthogonalizes
+
+_WARM_UP_UPDATES: Final = 64
+_MAX_BATCHES: Final = 8
+"""More were not measured, and get the settings of this number."""
+_MAX_MOMENTUM: Final = 0.99
+_MIN_SECOND_BETA: Final = 0.9
+"""A variance needs several samples. With too few, RAdam stops normalizing."""
+_NORMALIZING: Final = re.compile("adam|adadelta|adagrad|rmsprop")
+_SELF_TUNING_KEYS: Final = ("d", "train_mode")
+"""Prodigy and D-Adaptation estimate their rate. A schedule-free optimizer needs its settings between the steps."""
 
 
-def warm_up(batches: int, steps: int) -> float:
-    """Return for how many steps an update of so many batches stands, so many ``steps`` after turns have begun."""
-    return 1 + (batches - 1) * min(1.0, steps / batches / _WARM_UP_UPDATES)
+def warm_up(batches: int, steps: int) -> int:
+    """Return for how many steps an update of so many batches stands, so many ``steps`` after turns have begun.
+
+    It is rounded, since a compiled optimizer is compiled again for each new momentum.
+
+    >>> [warm_up(4, steps) for steps in (0, 80, 160, 240, 10_000)]
+    [1, 2, 3, 4, 4]
+    """
+    return round(1 + (batches - 1) * min(1.0, steps / batches / _WARM_UP_UPDATES))
 
 
 def scale_settings(optimizer: Optimizer, group: dict[str, Any], batches: float) -> dict[str, Any]:
-    """Return the settings that this group gets for an update that stands for so many batches."""
-    if "betas" in group and "d" not in group:
-        return {"lr": group["lr"] * math.sqrt(batches)}
-    return {"lr": group["lr"] * batches} if "sgd" in type(optimizer).__name__.lower() else {}
+    """Return the settings that this group gets for an update that stands for so many batches.
+
+    An unknown or self-tuning optimizer gets none.
+    """
+    if batches <= 1 or any(key in group for key in _SELF_TUNING_KEYS):
+        return {}
+    batches = min(batches, _MAX_BATCHES)
+    name = type(optimizer).__name__.lower()
+    is_muon = orthogonalizes(optimizer)
+    if not is_muon and (isinstance(optimizer, SGD) or ("sgd" in name and group.get("momentum"))):
+        return _lengthen_momentum(group, batches)
+    if "sgd" in name or not (is_muon or _NORMALIZING.search(name)):
+        return {}
+    # The running means keep their length, counted in batches.
+    settings = {"lr": group["lr"] * math.sqrt(batches)}
+    if len(group.get("betas", ())) == 2:
+        first, second = group["betas"]
+        settings["betas"] = first**batches, _shorten_variance(second, batches)
+    if is_muon and "momentum" in group:
+        settings["momentum"] = group["momentum"] ** batches
+    return settings
+
+
+def _lengthen_momentum(group: dict[str, Any], batches: float) -> dict[str, Any]:
+    """A gradient moves the weights by ``lr / (1 - momentum)`` in all."""
+    own = group["momentum"]
+    momentum = max(own, min(_MAX_MOMENTUM, 1 - (1 - own) / batches))
+    return {"momentum": momentum} if own else {"momentum": momentum, "dampening": 0}
+
+
+def _shorten_variance(beta: Any, batches: float) -> Any:
+    """A tensor stays a tensor."""
+    if not _MIN_SECOND_BETA < beta < 1:
+        return beta
+    return beta ** min(batches, math.log(_MIN_SECOND_BETA, beta))
