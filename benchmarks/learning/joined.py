@@ -56,6 +56,11 @@ WAYS: Final = {
     "local steps": Way("own_gradients", ("--local=4", "--divide=steps")),
     "8 bits": Way(options=("--local=4", "--strategy=allreduce(codec=scaled_int8)")),
     "4 bits": Way(options=("--local=4", "--strategy=allreduce(codec=scaled_int4)")),
+    "4 turns": Way("turns"),
+    "8 turns": Way("eight_turns"),
+    "4 early turns": Way("early_turns"),
+    "4 times the rate": Way("linear_turns"),
+    "joined turns": Way(options=("--local=4", "--divide=turns")),
 }
 _MUON_REGRESSION: Final = Recipe("muon_regression", 8)
 SHORT: Final = (
@@ -108,7 +113,7 @@ def _train(data: Path, recipe: Recipe, way: Way, seed: int) -> float:
     return float(found[1])
 
 
-class _Losses:
+class Losses:
     """Makes the trainings that a file lacks."""
 
     def __init__(self, data: Path, file: Path) -> None:
@@ -130,7 +135,7 @@ def _is_measured(recipe: Recipe, way: str) -> bool:
     return way in ("DDP", "epochs") or recipe.name in _WITH_ALL_WAYS
 
 
-def _make_table(title: str, recipes: Sequence[Recipe], ways: Sequence[str], losses: _Losses) -> Section:
+def _make_table(title: str, recipes: Sequence[Recipe], ways: Sequence[str], losses: Losses) -> Section:
     rows = []
     for recipe in recipes:
         alone = losses.of(recipe, ALONE)
@@ -139,7 +144,7 @@ def _make_table(title: str, recipes: Sequence[Recipe], ways: Sequence[str], loss
     return Section(title=title, headers=("recipe", "rate", ALONE, *ways), cells=tuple(rows))
 
 
-def _compare_seeds(losses: _Losses) -> Section:
+def _compare_seeds(losses: Losses) -> Section:
     rows = []
     for recipe, ways in _WITH_THREE_SEEDS.items():
         alone = [losses.of(recipe, ALONE, seed) for seed in range(3)]
@@ -150,7 +155,7 @@ def _compare_seeds(losses: _Losses) -> Section:
     return Section(title="Rounding, by seed", headers=("recipe", "way", "0", "1", "2"), cells=tuple(rows))
 
 
-def _compare_rates(losses: _Losses) -> Section:
+def _compare_rates(losses: Losses) -> Section:
     rows = []
     for recipe in (*SHORT, *LONG):
         others = (losses.of(recipe._replace(rate=factor * recipe.rate), ALONE) for factor in (0.5, 2))
@@ -166,7 +171,7 @@ def main() -> None:
     options, where = pages.parse(parser), machine()
     if options.data is None:
         parser.error("name the folder of the data with --data")
-    losses = _Losses(options.data.resolve(), options.folder / "joined.jsonl")
+    losses = Losses(options.data.resolve(), options.folder / "joined.jsonl")
     if options.quick:
         tables = [_make_table("", [Recipe("dense_tables", 0.7)], ["epochs"], losses)]
     else:

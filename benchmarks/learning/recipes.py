@@ -81,7 +81,7 @@ class Training:
 
 
 @cache
-def _clothes(folder: Path, count: int) -> tuple[Split, Split]:
+def _clothes(folder: Path, count: int, held_out: int = 4000) -> tuple[Split, Split]:
     def read(name: str, header: int) -> Tensor:
         content = gzip.decompress((folder / "fashion-mnist" / f"{name}-ubyte.gz").read_bytes())
         return torch.frombuffer(bytearray(content[header:]), dtype=torch.uint8)
@@ -90,7 +90,7 @@ def _clothes(folder: Path, count: int) -> tuple[Split, Split]:
         images = read(f"{name}-images-idx3", 16).view(-1, 1, 28, 28)[:count] / 255
         return functional.avg_pool2d(images, 2), read(f"{name}-labels-idx1", 8)[:count].long()
 
-    return split("train", count), split("t10k", 4000)
+    return split("train", count), split("t10k", held_out)
 
 
 @cache
@@ -332,6 +332,23 @@ def _cosine(step: int, steps: int) -> float:
     return (1 + math.cos(math.pi * step / steps)) / 2
 
 
+def long_cnn(folder: Path) -> Training:
+    """CNN with batch norm: SGD with momentum and a cosine schedule, for 20,625 steps"""
+    model = nn.Sequential()
+    for inputs, outputs in (1, 16), (16, 32):
+        model.extend([nn.Conv2d(inputs, outputs, 3, 2, 1), nn.BatchNorm2d(outputs), nn.ReLU()])
+    model.extend([nn.Flatten(), nn.Linear(512, 10)])
+    optimizer = SGD(model.parameters(), 0.03, 0.9, weight_decay=5e-4)
+    return Training(model, [optimizer], _clothes(folder, 60000, 10000), 32, 11, _cosine)
+
+
+def plain_sgd(folder: Path) -> Training:
+    """MLP without normalization: SGD without momentum, near the highest rate that it bears, for 9,380 steps"""
+    model = nn.Sequential(nn.Flatten(), nn.Linear(196, 64), nn.ReLU(), nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
+    optimizer = SGD(model.parameters(), 0.4, weight_decay=1e-4)
+    return Training(model, [optimizer], _clothes(folder, 60000, 10000), 64, 10, _cosine)
+
+
 def muon_regression(_: Path) -> Training:
     """A smooth function, fitted with Muon. The targets have no noise that could hide rounding errors"""
     x = 2 * torch.rand(10240, 3, generator=torch.Generator().manual_seed(0)) - 1
@@ -422,4 +439,6 @@ def bag(folder: Path) -> Training:
 
 _NETWORKS: Final = (bert, lstm, batch_norm, muon, lora, gpt, adadelta, vae, policy, post_norm, muon_regression)
 _TABLES: Final = (sparse_tables, dense_tables, word2vec, bag, tabular)
-RECIPES: Final[dict[str, Callable[[Path], Training]]] = {make.__name__: make for make in (*_NETWORKS, *_TABLES)}
+RECIPES: Final[dict[str, Callable[[Path], Training]]] = {
+    make.__name__: make for make in (*_NETWORKS, long_cnn, plain_sgd, *_TABLES)
+}

@@ -8,17 +8,23 @@ RATE and EPOCHS are factors on those of the recipe. WAY is a key of :data:`WAYS`
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader, TensorDataset
 
 from benchmarks.learning.recipes import RECIPES, Training
 from stretto.collectives.tile_sum import add_payloads
 from stretto.core import native
 from stretto.hooks.messages.gradients import ReadGradients, WriteGradients
 from stretto.hooks.script.gradients.tiled import TiledGradients
+from stretto.hooks.script.optimizers.larger_batches import scale_settings, warm_up
 from stretto.hooks.script.optimizers.momentum import orthogonalizes
 from stretto.hooks.shared.tiles import Precision, TileBucket
 from stretto.joined.protocol.sync.choosing import least_bits
@@ -69,7 +75,51 @@ class _WithOwnGradients(Training):
             p.grad = gradient
 
 
-WAYS: Final = {"plain": Training, "ddp": _WithDdp, "rounded": _Rounded, "own_gradients": _WithOwnGradients}
+@dataclass
+class _WithTurns(Training):
+    """Machines in one process have a whole batch each, and make one update with the mean of their exact gradients.
+
+    The steps before ``start`` are ordinary ones, as are the first two and the last one of each epoch.
+    """
+
+    machines: int = _MACHINES
+    start: int = 2000
+    scale: Callable[[Optimizer, dict[str, Any], float], dict[str, Any]] = scale_settings
+
+    def run(self) -> None:
+        x, y = self.data[0]
+        loader = DataLoader(TensorDataset(torch.arange(len(x))), self.batch_size, shuffle=True)
+        groups = [(one, group, dict(group)) for one in self.optimizers for group in one.param_groups]
+        steps, step = self.epochs * len(loader), 0
+        self.model.train()
+        for _ in range(self.epochs):
+            batches, at = [rows for (rows,) in loader], 0
+            while at < len(batches):
+                count = 1 if at < 2 or step < self.start else max(1, min(self.machines, len(batches) - 1 - at))
+                for optimizer, group, own in groups:
+                    group.update(own, lr=own["lr"] * self.schedule(step + count // 2, steps))
+                    group.update(self.scale(optimizer, group, warm_up(count, step - self.start)))
+                rows = torch.cat(batches[at : at + count])
+                self.step(x[rows], y[rows])
+                at, step = at + count, step + count
+
+    def backward(self, x: Tensor, y: Tensor) -> None:
+        has_batch_norm = any(isinstance(module, nn.BatchNorm2d) for module in self.model.modules())
+        size = self.batch_size if has_batch_norm else len(x)
+        for inputs, targets in zip(x.split(size), y.split(size), strict=True):
+            (self.loss(self.model, inputs, targets) * len(inputs) / len(x)).backward()
+
+
+WAYS: Final[dict[str, Callable[..., Training]]] = {
+    "plain": Training,
+    "ddp": _WithDdp,
+    "rounded": _Rounded,
+    "own_gradients": _WithOwnGradients,
+    "turns": _WithTurns,
+    "eight_turns": partial(_WithTurns, machines=8),
+    "early_turns": partial(_WithTurns, start=2),
+    "linear_turns": partial(_WithTurns, scale=lambda _, group, batches: {"lr": group["lr"] * batches}),
+}
 
 
 def main(folder: str, recipe: str, rate: str, epochs: str, seed: str, way: str) -> None:
