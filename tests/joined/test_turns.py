@@ -20,6 +20,7 @@ from test_joined_runs import join as join
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
+from stretto.hooks.script.optimizers.larger_batches import scale_settings
 from stretto.joined.protocol import trade_offs
 from stretto.joined.protocol.divisions.turn_choice import TurnChoice
 
@@ -362,6 +363,14 @@ def test_a_script_that_keeps_its_batches_starts_again_without_turns(run):
     ended = run("plain", TURNS, habit="cycle")
     assert "itertools.cycle()" in ended.said and "start again without turns" in ended.said
     torch.testing.assert_close(ended.saved(0)["weights"]["weight"], torch.full([SAMPLES], float(EPOCHS)))
+
+
+@slow
+def test_a_returning_script_gets_the_momentum_that_only_turns_give_its_optimizer(run, monkeypatch):
+    monkeypatch.setattr("stretto.hooks.script.optimizers.learning_rates.scale_settings", scale_settings)
+    monkeypatch.delattr("stretto.joined.protocol.sync.all_reduce._blame_drift")  # Unequal weights end the run.
+    ended = run("counting", TURNS, machines=3, killed_at=20, waits_from=20)
+    assert ended.code == 0 and "machine 1 has caught up" in ended.said
 
 
 @pytest.fixture

@@ -100,7 +100,7 @@ class LazyLoading:
     @property
     def leaves_out_batches(self) -> bool:
         division = self._controller.orders.division
-        return Feature.MICRO_BATCHES in division.features and division.shares_steps
+        return Feature.MICRO_BATCHES in division.features and not division.has_whole_steps
 
     def explain(self, reason: str) -> None:
         if reason not in self._reasons and self.leaves_out_batches:

@@ -7,7 +7,7 @@ The handlers of a ``Point`` surround each other, the first one outermost. Each i
 and ``proceed(...)`` calls the next one, and at last the function itself. Those of an ``Event`` are called in turn,
 after its function. ``Feature`` says where their code is. RANK, which counts the steps of a training process and
 all-reduces them, is always in use. After two steps, a run with slices drops MICRO_BATCHES, and one with micro-batches
-drops TAKEOVER and LOSS_WEIGHTS. A plain loop gets REPLAY then. TURNS only watches the batches until the machines
+drops TAKEOVER and LOSS_WEIGHTS. A plain loop gets REPLAY then. TURN_TAKING only watches until the machines
 take turns at whole steps. The methods of tensors are in ``tensors``.
 """
 
@@ -16,12 +16,12 @@ from .dispatch import AuditEvents, Backward, Event, ModuleCall, Point
 
 # A step, from its batch to its end
 
-BATCH = Event(order=[Feature.LOSS_WEIGHTS, Feature.TAKEOVER, Feature.REPLAY, Feature.TURNS])
+BATCH = Event(order=[Feature.LOSS_WEIGHTS, Feature.TAKEOVER, Feature.REPLAY, Feature.TURN_TAKING])
 MODULE_CALL = ModuleCall(
     "torch.nn:Module.__call__",  # Not for the layers inside a model.
     order=[
         Feature.REPLAY,  # In a skipped step, returns placeholders instead of proceeding.
-        Feature.TURNS,  # In another machine's turn, returns the outputs of this machine's last one.
+        Feature.TURN_TAKING,  # In another machine's turn, returns the outputs of this machine's last one.
         Feature.TAKEOVER,  # In a few steps, records the call, to repeat it on the whole batch if a slice is lost.
         Feature.MICRO_BATCHES,  # For another machine's micro-batch, returns placeholders that it can compute later.
     ],
@@ -34,7 +34,7 @@ BACKWARD = Backward(
         Feature.REPLAY,
         # Does not proceed in another machine's turn, and .grad gets an earlier value, which is never applied. Of a
         # machine's several turns in one cycle, it keeps the gradients until the last one.
-        Feature.TURNS,
+        Feature.TURN_TAKING,
         # Ends the recording of the forward pass, if there is one, and proceeds.
         Feature.TAKEOVER,
         # Proceeds only for this machine's micro-batches, and keeps RANK from all-reducing. It all-reduces the sum
@@ -51,24 +51,26 @@ BACKWARD = Backward(
         Feature.RANK,
     ],
 )
-# REPLAY skips these in a skipped step, and TURNS in a step without an update. MICRO_BATCHES first all-reduces its sum.
-# RANK notes the unscaled loss, checks what is clipped, and counts a step that the scaler skips.
+# REPLAY skips these in a skipped step, and TURN_TAKING in one without an update. MICRO_BATCHES first all-reduces its
+# sum. RANK notes the unscaled loss, checks what is clipped, and counts a step that the scaler skips.
 SCALE = Point("torch.amp:GradScaler.scale", order=[Feature.REPLAY, Feature.RANK])
 SHARDED_SCALE = Point("torch.distributed.fsdp.sharded_grad_scaler:ShardedGradScaler.scale", order=[Feature.RANK])
-UNSCALE = Point("torch.amp:GradScaler.unscale_", order=[Feature.REPLAY, Feature.TURNS, Feature.MICRO_BATCHES])
+UNSCALE = Point("torch.amp:GradScaler.unscale_", order=[Feature.REPLAY, Feature.TURN_TAKING, Feature.MICRO_BATCHES])
 CLIP_NORM = Point(
-    "torch.nn.utils.clip_grad:clip_grad_norm_", order=[Feature.REPLAY, Feature.TURNS, Feature.RANK], is_eager_only=True
+    "torch.nn.utils.clip_grad:clip_grad_norm_",
+    order=[Feature.REPLAY, Feature.TURN_TAKING, Feature.RANK],
+    is_eager_only=True,
 )
 CLIP_VALUE = Point(
-    "torch.nn.utils.clip_grad:clip_grad_value_", order=[Feature.REPLAY, Feature.TURNS], is_eager_only=True
+    "torch.nn.utils.clip_grad:clip_grad_value_", order=[Feature.REPLAY, Feature.TURN_TAKING], is_eager_only=True
 )
 SCALER_STEP = Point(
     "torch.amp:GradScaler.step",
-    order=[Feature.FRAMEWORKS, Feature.REPLAY, Feature.TURNS, Feature.RANK, Feature.MICRO_BATCHES],
+    order=[Feature.FRAMEWORKS, Feature.REPLAY, Feature.TURN_TAKING, Feature.RANK, Feature.MICRO_BATCHES],
 )
-SCALER_UPDATE = Point("torch.amp:GradScaler.update", order=[Feature.REPLAY, Feature.TURNS])
+SCALER_UPDATE = Point("torch.amp:GradScaler.update", order=[Feature.REPLAY, Feature.TURN_TAKING])
 # The rank fires these from PyTorch's hooks around optimizer.step(). DIVISION chooses the features of the next step.
-BEFORE_UPDATE = Event(order=[Feature.TURNS, Feature.MICRO_BATCHES, Feature.TAKEOVER, Feature.REPLAY])
+BEFORE_UPDATE = Event(order=[Feature.TURN_TAKING, Feature.MICRO_BATCHES, Feature.TAKEOVER, Feature.REPLAY])
 STEP_END = Event(
     order=[
         Feature.LOSS_WEIGHTS,
@@ -79,10 +81,10 @@ STEP_END = Event(
         Feature.DIVISION,
     ]
 )
-AFTER_UPDATE = Event(order=[Feature.TURNS, Feature.REPLAY])
+AFTER_UPDATE = Event(order=[Feature.TURN_TAKING, Feature.REPLAY])
 BEFORE_FIRST_SYNC = Event(order=[Feature.MICRO_BATCHES])
-AFTER_SYNC = Event(order=[Feature.REPLAY, Feature.TURNS])  # Also after an update that needed no sync point.
-EPOCH_END = Event(order=[Feature.TURNS, Feature.REPLAY])
+AFTER_SYNC = Event(order=[Feature.REPLAY, Feature.TURN_TAKING])  # Also after an update that needed no sync point.
+EPOCH_END = Event(order=[Feature.TURN_TAKING, Feature.REPLAY])
 ZERO_GRAD = Event("torch.optim:Optimizer.zero_grad", "torch.nn:Module.zero_grad", order=[Feature.RANK])
 
 # Modules, optimizers and schedulers

@@ -9,7 +9,7 @@ class Feature(Enum):
     TAKEOVER = "takeover/"
     MICRO_BATCHES = "accumulation/"
     LOSS_WEIGHTS = "loss/"
-    TURNS = "turns/"
+    TURN_TAKING = "turns/"
     REPLAY = "past/"
     RANK = "script/rank.py"
     DATA = "data/"

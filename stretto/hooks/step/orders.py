@@ -71,9 +71,7 @@ class RunOrders:
 
     @property
     def has_whole_steps(self) -> bool:
-        """Whether the machines are in lockstep, and each computes all of a step or nothing."""
-        division = self.division
-        return division.is_in_lockstep and not division.shares_steps
+        return self.division.has_whole_steps
 
     def assignment_for(self, step: int, count: int) -> StepAssignment:
         """Return this machine's work in a step of ``count`` micro-batches. A loader may ask for a later step."""
@@ -89,7 +87,7 @@ class RunOrders:
             return self._training.is_undivided
         training = self._training
         assignment = assignment_at(self._assignments, step)
-        return training.is_alone or assignment.is_whole or bool(assignment.turns) or training.division is TAKING_TURNS
+        return training.is_alone or assignment.is_whole or bool(assignment.turns) or training.division.has_whole_steps
 
     @property
     def usual_fraction(self) -> float:

@@ -6,7 +6,7 @@ from ..settings import Settings
 from ..shared.features import Feature
 from ..shared.reasons import Cause, Reason
 from ..shared.recipes import Recipe
-from .divisions import FEATURES, TAKING_TURNS, RankDivision, choose_division, choose_later_division
+from .divisions import FEATURES, RankDivision, choose_division, choose_later_division
 
 
 class ScriptTraining:
@@ -48,6 +48,11 @@ class ScriptTraining:
         return self._settings.is_dry_run or self.recipe.micro_batches < self.machines
 
     @property
+    def last_step(self) -> int:
+        """That of the training, if the user or a framework has named it; else 0."""
+        return self._settings.options.last_step or self.recipe.last_step or self.recipe.steps
+
+    @property
     def wanted_division(self) -> RankDivision:
         """The division that suits what is known so far. If the rank has another one, the run restarts the commands."""
         return choose_division(self._settings, self.recipe, is_complete=False)
@@ -77,7 +82,7 @@ class ScriptTraining:
         if self._division_of_run is None:
             wanted = choose_division(self._settings, shown, is_complete=True)
             self._change_division(wanted, has_told_length=has_told_length)
-            self.draws_batches = lacks_loader and self.division is TAKING_TURNS
+            self.draws_batches = lacks_loader and self.division.has_whole_steps
         self.draws_batches &= lacks_loader
 
     def _change_division(self, wanted: RankDivision, *, has_told_length: bool) -> None:

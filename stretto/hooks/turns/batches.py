@@ -74,6 +74,8 @@ class TurnIterator:
             return None
         whole = find_cycle(assignment, step)
         last_step = rhythm.find_step(self._window.reach(rhythm.find_number(whole.stop) + 1) - 1)
+        if self._controller.training.last_step in whole:
+            last_step = min(last_step, self._controller.training.last_step)
         cycle = range(max(whole.start, rhythm.first_step), last_step)
         return find_turn(assignment, self._controller.training.machine, step, cycle) if step in cycle else None
 

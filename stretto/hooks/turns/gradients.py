@@ -29,11 +29,11 @@ class TurnGradients:
         self._has_bypassed_scaler = False
 
     def install(self) -> None:
-        points.CLIP_NORM.set(Feature.TURNS, self._clip_norm)
-        points.CLIP_VALUE.set(Feature.TURNS, self._call_if_updating)
-        points.UNSCALE.set(Feature.TURNS, self._call_if_updating)
-        points.SCALER_STEP.set(Feature.TURNS, self._step_scaler)
-        points.SCALER_UPDATE.set(Feature.TURNS, self._update_scale)
+        points.CLIP_NORM.set(Feature.TURN_TAKING, self._clip_norm)
+        points.CLIP_VALUE.set(Feature.TURN_TAKING, self._call_if_updating)
+        points.UNSCALE.set(Feature.TURN_TAKING, self._call_if_updating)
+        points.SCALER_STEP.set(Feature.TURN_TAKING, self._step_scaler)
+        points.SCALER_UPDATE.set(Feature.TURN_TAKING, self._update_scale)
 
     def begin_computing(self) -> None:
         """Free the memory that the step needs."""

@@ -36,11 +36,11 @@ class TurnLoop:
         """Set the handlers that watch the loop. The others wait until the run has turns."""
         self._data.loading.wrap = self._with_loader.wrap
         self._data.find_turn_obstacle = self._find_obstacle
-        points.BATCH.set(Feature.TURNS, self._with_loader.on_batch)
-        points.BACKWARD.set(Feature.TURNS, self._backward)
-        points.BEFORE_UPDATE.set(Feature.TURNS, self._before_update)
-        points.AFTER_UPDATE.set(Feature.TURNS, self._after_update)
-        points.AFTER_SYNC.set(Feature.TURNS, self._after_sync)
+        points.BATCH.set(Feature.TURN_TAKING, self._with_loader.on_batch)
+        points.BACKWARD.set(Feature.TURN_TAKING, self._backward)
+        points.BEFORE_UPDATE.set(Feature.TURN_TAKING, self._before_update)
+        points.AFTER_UPDATE.set(Feature.TURN_TAKING, self._after_update)
+        points.AFTER_SYNC.set(Feature.TURN_TAKING, self._after_sync)
 
     @property
     def _turns(self) -> TurnsWithLoader | TurnsWithoutLoader:

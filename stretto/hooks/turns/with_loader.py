@@ -67,8 +67,8 @@ class TurnsWithLoader:
     def _install(self) -> None:
         self._is_installed = True
         self._gradients.install()
-        points.MODULE_CALL.set(Feature.TURNS, self._on_module)
-        points.EPOCH_END.set(Feature.TURNS, self._end_step)
+        points.MODULE_CALL.set(Feature.TURN_TAKING, self._on_module)
+        points.EPOCH_END.set(Feature.TURN_TAKING, self._end_step)
 
     def wrap(self, current: Pass, iterator: Any) -> Any:
         is_disabled = TURN_TAKING in self._data.shortcuts.disabled

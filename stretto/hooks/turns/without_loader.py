@@ -25,7 +25,7 @@ from .gradients import TurnGradients
 
 _COMPARED_CYCLES: Final = 8
 """The machines compare their inputs once in so many. That waits for the device."""
-_SEVERAL_PASSES: Final = "the loop has no DataLoader, and other steps than one backward() and one optimizer.step()"
+_SEVERAL_PASSES: Final = "the loop has no DataLoader, and accumulates gradients or has several losses or optimizers"
 
 
 class TurnsWithoutLoader:

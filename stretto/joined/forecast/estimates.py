@@ -78,7 +78,7 @@ def estimate(profile: ScriptProfile, machines: int, link: AssumedLink) -> RunEst
         return RunEstimate(network=link.name, machines=machines, division=division)
     outcome = run.train()
     row = _make_row(profile, machines, link, run, outcome)
-    if run.division.option == "turns" or run.fails_on_slices:
+    if run.division.has_only_turns or run.fails_on_slices:
         row = _leave_to_one_machine(profile, replace(row, speedup=None))
     elif run.prefers_one_machine(outcome):
         row = _leave_to_one_machine(profile, row)

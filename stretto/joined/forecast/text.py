@@ -82,7 +82,7 @@ def _explain_turns(profile: ScriptProfile, rows: Sequence[RunEstimate]) -> Itera
 def _warn_of_local_steps(profile: ScriptProfile, rows: Sequence[RunEstimate]) -> Iterator[str]:
     if local := [row for row in rows if row.has_local_steps]:
         can_share = any(profile.division_on(row.machines).allows_all_reduce for row in local)
-        has_only_turns = profile.timed_division.option == "turns" and profile.is_default
+        has_only_turns = profile.timed_division.has_only_turns and profile.is_default
         options = f"{'--divide turns ' * has_only_turns}--strategy allreduce"
         remedy = f" {options} avoids them." if can_share and profile.gradients else ""
         yield f"With local steps, a training may end worse, above all a short one at a tuned rate.{remedy}"

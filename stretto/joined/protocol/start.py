@@ -80,7 +80,7 @@ class Start:
         self._weights.publish(replace(config, frozen=b"" if first.has_loaded_state else first.frozen))
         if self._reason is not None and division.has_shards:
             self._say(f"the machines do not share their steps{since(self._reason)}")
-        elif self._reason is not None and division.option == "steps" and not config.disabled_shortcuts:
+        elif self._reason is not None and not division.has_only_turns and not config.disabled_shortcuts:
             self._say(Detail(f"the machines share their steps{since(self._reason)}"))
         if script is not None:
             script.config = config

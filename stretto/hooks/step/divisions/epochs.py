@@ -15,7 +15,7 @@ class EpochDivision:
     features = frozenset[Feature]()
     cut = None
     is_in_lockstep = False
-    shares_steps = False
+    has_whole_steps = False
 
     def fraction_of(self, assignment: Assignment, machine: int) -> float:
         return 1.0

@@ -18,13 +18,13 @@ class RankDivision(Protocol):
         features: those whose handlers it needs. The handlers that only other divisions need are left out.
         is_in_lockstep: whether a step's number means the same on all machines. Then they can all-reduce its gradients,
             and meet before a save. Otherwise the training loader yields only this machine's shard.
-        shares_steps: whether a machine computes only a part of a step.
+        has_whole_steps: whether the machines are in lockstep, and each computes all of a step or nothing.
     """
 
     name: str
     features: frozenset[Feature]
     is_in_lockstep: bool
-    shares_steps: bool
+    has_whole_steps: bool
 
     def fraction_of(self, assignment: Assignment, machine: int) -> float:
         """Return how much of each of its script's steps a machine computes, on average."""

@@ -19,7 +19,7 @@ class MicroBatchDivision:
     features = frozenset({Feature.MICRO_BATCHES})
     cut = None
     is_in_lockstep = True
-    shares_steps = True
+    has_whole_steps = False
 
     def fraction_of(self, assignment: Assignment, machine: int) -> float:
         return assignment.fraction_of(machine)

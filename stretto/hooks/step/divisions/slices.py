@@ -42,7 +42,7 @@ class SliceDivision:
     name = SLICES
     features = frozenset({Feature.LOSS_WEIGHTS, Feature.TAKEOVER})
     is_in_lockstep = True
-    shares_steps = True
+    has_whole_steps = False
 
     def fraction_of(self, assignment: Assignment, machine: int) -> float:
         return assignment.fraction_of(machine)

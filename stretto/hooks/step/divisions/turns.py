@@ -19,7 +19,7 @@ class TurnDivision:
     features = frozenset({Feature.MICRO_BATCHES})  # It postpones the all-reduce of a loop that accumulates.
     cut = None
     is_in_lockstep = True
-    shares_steps = False
+    has_whole_steps = True
 
     def fraction_of(self, assignment: Assignment, machine: int) -> float:
         return assignment.fraction_of(machine)

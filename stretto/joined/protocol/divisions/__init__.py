@@ -5,7 +5,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from stretto.hooks.settings import Options
-from stretto.hooks.shared.recipes import BATCHES, EPOCHS, SLICES, TURNS
+from stretto.hooks.shared.recipes import BATCHES, EPOCHS, SLICES
+from stretto.hooks.shared.recipes import TURNS as TURNS
 from stretto.hooks.shared.shortcuts import DEFERRING, LOSS_TEST, SLICING, TRACKING
 from stretto.joined.protocol.divisions.choosing import settle_division as settle_division
 from stretto.joined.protocol.divisions.descriptions import TURNS_CAVEAT as TURNS_CAVEAT
@@ -24,11 +25,6 @@ from stretto.joined.protocol.sync import SyncMode
 def division_of(config: RunConfig) -> Division:
     """Return the division of a run. Until its scripts have shown their recipe, that is divided epochs."""
     return DividedEpochs(config) if config.division in ("", EPOCHS) else SharedSteps(config)
-
-
-def has_only_turns(config: RunConfig) -> bool:
-    """Return whether the run has ruled out shared steps from its start."""
-    return config.division == TURNS
 
 
 def sync_mode_of(config: RunConfig, state: RunState) -> SyncMode:

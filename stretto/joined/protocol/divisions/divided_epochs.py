@@ -28,6 +28,7 @@ class DividedEpochs:
 
     name = EPOCHS
     option = "epochs"
+    has_only_turns = False
     activity = "divide their epochs"
     has_shards = True
     reassigns_work = False

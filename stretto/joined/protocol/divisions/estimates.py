@@ -34,13 +34,16 @@ def estimate_costs(config: RunConfig, state: RunState, active: Sequence[Particip
     fraction = find_workloads(data.recipe, data.division, machines)[1]
     if alone and len(times.whole) == machines:  # (a slow machine adds little)
         fraction = max(fraction, 1 / sum(alone / whole for whole in times.whole.values()))
+    measured = times.computing
+    if machines > times.workers > 0:  # At best, it shrinks with the busiest machine's part.
+        measured *= fraction / find_workloads(data.recipe, data.division, times.workers)[1]
     seconds = own.seconds or dict.fromkeys((EXACT, LEAST_BITS), 0.0)
     if own.timings:
         quickest = choosing.estimate_best(own.timings, own.bits, own.sizes, state.delay)
         seconds = {bits: quickest.seconds(bits) for bits in own.sizes}
     return StepCosts(
         alone=alone,
-        computing=alone * max(fraction, times.computing if machines <= times.workers else 0.0),
+        computing=alone * max(fraction, measured),
         all_reduce=seconds,
         all_reduces=own.all_reduces,
         weights=count_weights(slot for stage in config.stages for slot in stage),

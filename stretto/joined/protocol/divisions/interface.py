@@ -51,6 +51,7 @@ class Division(Protocol):
         reassigns_work: whether the others take over the work of a machine that is slow or lost.
         fast_forwards: whether a restarted script runs through the finished steps, and then adopts the run's history.
         shrinks_batches: whether the model gets smaller batches than the script has asked for.
+        has_only_turns: whether shared steps are ruled out, so that the machines take turns or one trains alone.
         allows_all_reduce: whether the machines may all-reduce their gradients in each step.
         allows_short_intervals: whether local steps may be averaged too often for an outer step.
     """
@@ -62,6 +63,7 @@ class Division(Protocol):
     reassigns_work: bool
     fast_forwards: bool
     shrinks_batches: bool
+    has_only_turns: bool
     allows_all_reduce: bool
     allows_short_intervals: bool
 

@@ -57,6 +57,7 @@ class SharedSteps:
         self._config = config
         self.name = config.division
         self.shrinks_batches = config.division == SLICES
+        self.has_only_turns = config.division == TURNS
         self.option = "turns" if config.division == TURNS else "steps"
         self.activity = "take turns" if config.division == TURNS else "share their steps"
 

@@ -100,7 +100,8 @@ def count(final: Status | None, state: RunState, *, is_synchronous: bool) -> Ste
     if is_synchronous and not state.of(final.machine).is_behind:
         # If the others have trained on after its end, what their steps lack is not missing from its model.
         later = state.sharing.work(final.machine or 0, final.global_step, state.all_reduce.short_step)
-        return StepTally(final.global_step - state.sharing.first, max(0.0, state.sharing.missed - later))
+        pending = state.sharing.pending_steps if final.global_step == state.global_step else 0
+        return StepTally(final.global_step - state.sharing.first, max(0.0, state.sharing.missed - later) + pending)
     # The model lacks what the others have trained since its script last got the weights.
     sharing = (final.state_of_script or state).sharing
     others = (sharing.work(m, step, final.global_step) for m, step in sharing.settled.items() if m != final.machine)

@@ -13,7 +13,7 @@ from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.hooks.shared.shortcuts import SLICING
 from stretto.joined.protocol import attendance, rates
 from stretto.joined.protocol.attendance import is_current
-from stretto.joined.protocol.divisions import can_share_steps, division_of, has_only_turns
+from stretto.joined.protocol.divisions import can_share_steps, division_of
 from stretto.joined.protocol.machine_use import MachineUse
 from stretto.joined.protocol.plan import Plan
 from stretto.joined.protocol.reporting.advice import advise_shares
@@ -178,6 +178,8 @@ class Notices:
     def on_state(self, state: RunState, config: RunConfig) -> None:
         """Say how the sync mode has changed. Before the first round, the division may still change too."""
         if state.round and state.all_reduce.until is None:
+            if state.sharing.turns_since:  # The model is known to differ, and the last lines count missed samples.
+                self._said |= {Cause.INCOMPLETE_STEP, Cause.SLICED_BATCH_NORM, Cause.SAVED}
             self._name_deviation(state.all_reduce.deviation)
             if state.round == 1:
                 self._first_deviation = state.all_reduce.deviation or self._first_deviation
@@ -243,7 +245,9 @@ class Notices:
         may_name_turns = before.round > 0 or SLICING in config.disabled_shortcuts  # (else the first lines do)
         if use.trainer is not None and before.use.trainer is None:
             data = plan.participants[0].report.data
-            obstacle = choose("auto", data.recipe, config.machines).reason if has_only_turns(config) else None
+            obstacle = (
+                choose("auto", data.recipe, config.machines).reason if division_of(config).has_only_turns else None
+            )
             if SLICING in config.disabled_shortcuts and data.recipe.micro_batches == 1:
                 obstacle = because(Cause.NO_SLICES)
             line = describe_choice(self._name(use.trainer), plan.state.global_step, use.comparison, obstacle)
@@ -374,4 +378,4 @@ class Notices:
 
 def _has_divided(state: RunState, config: RunConfig) -> bool:
     """Return whether the machines have begun to divide their work as the division says."""
-    return state.sharing.has_turns if has_only_turns(config) else not state.use.is_undivided
+    return state.sharing.has_turns if division_of(config).has_only_turns else not state.use.is_undivided

@@ -56,6 +56,9 @@ def _describe_steps(tally: StepTally, state: RunState) -> str:
     if tally.missed:
         samples = f"about {tally.missed * state.sharing.samples:,.0f} samples, or " if state.sharing.samples else ""
         line += f", and have missed {samples}{tally.missed_fraction:.2%} of the work"
+    deviation = state.all_reduce.deviation
+    if state.sharing.turns_since and deviation is not None and deviation.cause is Cause.UNEQUAL_INPUTS:
+        return f"{line}. Each has trained only some of its own batches; if those are its own data, pass --data own"
     if state.sharing.had_other_data:
         return f"{line}. Their scripts were not always at the same place in the data, so some samples replaced others"
     return line if tally.missed else f"{line}, and have missed no sample"

@@ -363,6 +363,8 @@ def _needs_round(before: RunState, after: RunState, statuses: Sequence[Status]) 
     """Return whether a round should follow this step. It costs only about as much as an all-reduce."""
     if after.replicas != before.replicas or after.all_reduce.obstacle:
         return True
+    if after.sharing.has_turns and after.sharing.assignments[-1].workers - _find_offers(statuses).keys():
+        return True  # Nobody makes up for a lost machine's turns until they are dealt anew.
     return any(_waits_for_admission(status, after) for status in statuses)
 
 
