@@ -261,7 +261,8 @@ class AssumedRun:
         steps = steps_alone / self._shortening
         allows_short = self.division.allows_short_intervals and not profile.last.ignores_factor
         length = steps if profile.steps_left else max(steps, _USUAL_LENGTH)
-        chosen = cadence.choose(costs, steps=round(length / 2), allows_short=allows_short)
+        made = cadence.STEPS_WITH_TURNS if self.division.has_only_turns else round(length / 2)
+        chosen = cadence.choose(costs, steps=made, allows_short=allows_short)
         full_syncs = math.ceil(steps_alone / (profile.steps_per_epoch or steps_alone))
         seconds = steps * costs.of_step(chosen) + full_syncs * costs.of_round(1)
         exchanges = steps / chosen.interval + full_syncs

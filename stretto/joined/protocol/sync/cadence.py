@@ -31,6 +31,8 @@ _MIN_PARTS: Final = 4
 _MAX_INTERVAL: Final = 512
 _MIN_EXCHANGES: Final = 8
 """Beyond twice the shortest interval, the steps so far must be enough for this number of intervals."""
+STEPS_WITH_TURNS: Final = 0
+"""Turns keep the intervals of a young training. A CNN with SGD lost nothing by intervals of 16, but 6% by 128."""
 _LATE_HARM: Final = 3
 """A result that lands one step later harms about as much as an interval that is this many steps longer."""
 _TOLERATED: Final = 1.05

@@ -62,7 +62,7 @@ class DiLoCo:
         allows_short = self._allows_short and not any(one.report.ignores_factor for one in plan.participants)
         chosen = cadence.choose(
             costs,
-            steps=int(state.steps / state.sharing.steps_per_turn),
+            steps=cadence.STEPS_WITH_TURNS if state.sharing.has_turns else state.steps,
             fragments=weights.fragments,
             slowest=min(1 / state.sharing.most_turns, slowest),
             allows_short=allows_short and not state.sharing.has_turns,

@@ -8,6 +8,7 @@ from typing import Final
 from stretto.hooks.shared.cycles import COMMON_STEPS, LEAST_STEPS
 from stretto.hooks.shared.tiles import BUCKETS
 from stretto.joined.protocol import trade_offs
+from stretto.joined.protocol.sync.cadence import STEPS_WITH_TURNS
 from stretto.joined.protocol.sync.step_costs import StepCosts
 
 IDLE_SECONDS: Final = 0.002
@@ -43,7 +44,7 @@ class TurnCosts:
             alone=step.alone * self.length,
             computing=self.computing + IDLE_SECONDS * (self.length - 1),
             all_reduce={bits: max(x - self.hidden, x / BUCKETS) for bits, x in step.all_reduce.items()},
-            steps_made=step.steps_made // self.length,
+            steps_made=STEPS_WITH_TURNS,
             steps_left=step.steps_left // self.length,
         )
 
