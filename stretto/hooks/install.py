@@ -95,7 +95,7 @@ def _follow_objects(data: RankData, modules: Modules, schedules: Schedules) -> N
 
 
 def _install_features(rank: Rank, data: RankData, modules: Modules, settings: Settings) -> None:
-    """Only turns import another feature, for its placeholders. All else that one needs of another is passed here."""
+    """Only turns import other features. All else that one needs of another is passed here."""
     check = LossCheck(data, _say, is_forced=settings.options.divide == "steps")
     check.install(rank.backward.unscale)
     accumulation = AccumulatingLoop(rank, data, settings, _say)

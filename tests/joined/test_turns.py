@@ -20,6 +20,7 @@ from test_joined_runs import join as join
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
+from stretto.hooks.frameworks.foreign_optimizers import _StandIn
 from stretto.hooks.script.optimizers.larger_batches import scale_settings
 from stretto.joined.protocol import trade_offs
 from stretto.joined.protocol.divisions.turn_choice import TurnChoice
@@ -119,6 +120,11 @@ def counting(model, on_step):
             model(**batch)["loss"].backward()
             optimizer.step()
             on_step()
+
+
+def foreign(model, on_step):
+    model.optimizer = _StandIn()
+    counting(model, on_step)
 
 
 def indexing(model, on_step, habit=""):
@@ -371,6 +377,12 @@ def test_a_returning_script_gets_the_momentum_that_only_turns_give_its_optimizer
     monkeypatch.delattr("stretto.joined.protocol.sync.all_reduce._blame_drift")  # Unequal weights end the run.
     ended = run("counting", TURNS, machines=3, killed_at=20, waits_from=20)
     assert ended.code == 0 and "machine 1 has caught up" in ended.said
+
+
+@slow
+def test_an_optimizer_of_keras_is_refused_since_its_closure_would_update_in_each_step(run):
+    ended = run("foreign", TURNS)
+    assert ended.code and "cannot take turns, since the optimizer is one of Keras" in ended.said
 
 
 @pytest.fixture

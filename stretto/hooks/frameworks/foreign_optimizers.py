@@ -38,6 +38,11 @@ class _StandIn(Optimizer):
         return closure()
 
 
+def is_foreign(optimizer: Optimizer) -> bool:
+    """Return whether it stands for one of Keras or fastai. Of their settings, the hooks can change only the rate."""
+    return isinstance(optimizer, _StandIn)
+
+
 class ForeignOptimizers:
     """The patches that show the hooks those optimizers which are not PyTorch's.
 

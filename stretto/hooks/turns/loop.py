@@ -8,6 +8,7 @@ from typing import Any
 from torch.optim import LBFGS
 
 from ..data.rank_data import RankData
+from ..frameworks.foreign_optimizers import is_foreign
 from ..intercept import points
 from ..intercept.patch import Function
 from ..script.rank import Rank
@@ -70,6 +71,7 @@ class TurnLoop:
             "the optimizer's gradients cannot be reached": self._controller.all_reduce.hides_gradients,
             "the optimizer changes weights that have no gradient": self._optimizers.move_weights,
             "the model generates its own data": self._controller.training.recipe.generates,
+            "the optimizer is one of Keras or fastai": any(map(is_foreign, self._rank.optimizers)),
             "L-BFGS decides by the value of the loss": any(isinstance(x, LBFGS) for x in self._rank.optimizers),
             "the loop has no DataLoader, and the run shares its steps": self._data.lacks_loader and is_settled,
         }
