@@ -91,7 +91,8 @@ class TurnsWithoutLoader:
             self._take_turn(turn, proceed, args[0])
             return
         self._controller.orders.set_turn(None)
-        self._forwards.on_whole_backward((args, kwargs))
+        if self._is_installed:  # (otherwise, any placeholders are those of a loop that accumulates)
+            self._forwards.on_whole_backward((args, kwargs))
         with self._state.busy():
             proceed(*args, **kwargs)
 
