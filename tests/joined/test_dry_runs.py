@@ -46,7 +46,8 @@ def test_a_framework_writes_no_checkpoint_and_starts_no_tracker(plan, script):
     pytest.importorskip("tensorboard")
     found = plan(script)
     assert not files() and ("rough" in found["said"]) == (script == "accelerate"), "its own save ends it"
-    assert {row["division"] for row in found["forecasts"] if row["machines"] <= 4} == {"batches"}
+    for row in found["forecasts"]:  # By the times of its steps, a long training may change to turns later.
+        assert row["machines"] > 4 or row["division"] == ("turns" if row["turns_after"] else "batches")
     assert found["said"].splitlines()[-1].endswith(f"planned_scripts.py {script}")
 
 
