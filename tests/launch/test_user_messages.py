@@ -35,6 +35,7 @@ def run_machines(code, count=1, *, is_brief=True):
 
 @pytest.fixture
 def pipe(tmp_path, monkeypatch):
+    monkeypatch.setattr(logger, "filters", [])  # (a simulation in this process leaves one)
     pipe = MessagePipe(tmp_path / "messages")
     monkeypatch.setenv(PIPE_VARIABLE, str(pipe.path))
     yield pipe
