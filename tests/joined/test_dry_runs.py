@@ -59,7 +59,9 @@ def test_lightning_tells_its_length_on_one_machine(plan, accumulation, steps):
 def test_a_plain_loop_is_ended_before_it_replaces_its_model(plan):
     found = plan("plain", options=["--network", "50mbit,10ms"])
     assert not files() and (found["steps"], found["is_length_known"]) == (24, False)
-    assert [(row["network"], row["division"]) for row in found["forecasts"]] == [("50mbit,10ms", "slices")] * 3
+    assert [row["network"] for row in found["forecasts"]] == ["50mbit,10ms"] * 3
+    for row in found["forecasts"]:  # The measured times decide whether turns follow the slices.
+        assert row["division"] == ("turns" if row["turns_after"] else "slices")
 
 
 def test_a_half_and_an_eighth_of_a_batch_are_timed(plan):
