@@ -81,6 +81,10 @@ class Pass:
     find_loader: Callable[[], Any] = field(default=lambda: None)
     contents: list[str] = field(default_factory=list)
 
+    def take_back(self) -> None:
+        """Do not count the latest batch, in whose place the script gets another."""
+        self.drawn -= 1
+
     @property
     def remaining(self) -> int | None:
         """The batches that the script has yet to get."""

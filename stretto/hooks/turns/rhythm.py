@@ -70,7 +70,7 @@ class Rhythm:
 
     def take_back(self) -> None:
         """Do not count the latest batch, which the loop has skipped. A regular loop does that rarely."""
-        self._pass.drawn -= 1
+        self._pass.take_back()
         self._skips += 1
         self.is_regular &= self._skips <= _FREE_SKIPS + self._pass.steps // _STEPS_PER_SKIP
 
