@@ -21,11 +21,13 @@ from .accumulation.loop import AccumulatingLoop
 from .data.rank_data import RankData
 from .encoding import decode, encode
 from .files.guard import guard_for
+from .frameworks.foreign_optimizers import is_foreign
 from .intercept import points
 from .intercept.dispatch import set_unused
 from .intercept.store_port import replace_store_ports
 from .intercept.transparency import hide_hooks
 from .loss.check import LossCheck
+from .loss.plain_loop import PlainLoop
 from .past.last_checkpoint import LastCheckpoint
 from .past.loop import LoopPast
 from .restarted_files import guard_files
@@ -96,11 +98,28 @@ def _follow_objects(data: RankData, modules: Modules, schedules: Schedules) -> N
 
 def _install_features(rank: Rank, data: RankData, modules: Modules, settings: Settings) -> None:
     """Only turns import other features. All else that one needs of another is passed here."""
-    check = LossCheck(data, _say, is_forced=settings.options.divide == "steps")
+
+    def is_plain() -> bool:
+        training = data.controller.training
+        return not (training.recipe.framework or training.is_run_by_trainer or any(map(is_foreign, rank.optimizers)))
+
+    def gather(place: str, own: str) -> list[str]:
+        return [texts[0] for texts in rank.leader.gather(place, own, is_in_step=True).values()]
+
+    is_forced = settings.options.divide == "steps"
+    loop = PlainLoop(data, is_plain, gather, allows_short=is_forced or settings.has_given_shares)
+    check = LossCheck(data, _say, loop, rank.clock.stopped, is_forced=is_forced)
     check.install(rank.backward.unscale)
     accumulation = AccumulatingLoop(rank, data, settings, _say)
     accumulation.install()
-    WholeBatch(rank, data, is_testing=lambda: check.is_watching, has_sums=lambda: check.has_sums).install()
+    WholeBatch(
+        rank,
+        data,
+        loop.filling,
+        lambda: loop.test.forward,
+        is_testing=lambda: check.is_watching,
+        has_sums=lambda: check.has_sums,
+    ).install()
     TurnLoop(rank, data, _say, is_forced=settings.options.divide == "turns").install()
     if not settings.is_dry_run:
         LoopPast(rank, data, modules, check.paused, may_skip=lambda: not accumulation.advances_generator).install()

@@ -56,6 +56,7 @@ class Settings(Message):
     Attributes:
         address: the Unix socket of the machine process.
         shares: for each machine, its part of the data as a small whole number; empty if all parts are equal.
+        has_given_shares: whether ``--share`` has set them.
         fills_shares: whether equal shares get the same number of batches.
         keeps_shuffle: whether shared steps keep the script's shuffle.
         division: the run's, if that is fixed.
@@ -74,6 +75,7 @@ class Settings(Message):
     options: Options
     address: str
     shares: tuple[int, ...] = ()
+    has_given_shares: bool = False
     fills_shares: bool = False
     keeps_shuffle: bool = True
     division: str = ""

@@ -7,8 +7,6 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, NoReturn
 
-import torch
-
 from ..calls.trees import leaves
 
 
@@ -40,12 +38,3 @@ def _list_saved(kind: Any) -> list[str]:
 
 def _refuse(_: object) -> NoReturn:
     raise RuntimeError("Trying to backward through the graph a second time. Specify retain_graph=True the first time")
-
-
-def has_saving_hooks() -> bool:
-    """Return whether this is inside a region of activation checkpointing or offloading."""
-    try:
-        with torch.autograd.graph.disable_saved_tensors_hooks(""):
-            return False
-    except RuntimeError:
-        return True

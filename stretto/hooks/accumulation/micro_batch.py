@@ -21,7 +21,7 @@ from ..calls.outputs import Outputs, can_imitate, is_cache, is_plain
 from ..calls.tracked import Lineage, Slot, Tracked, find_tracked, owner_of, release, released, slot_of, sum_up, track
 from ..calls.trees import leaves, map_leaves
 from ..data.seeded_generators import SeededGenerators
-from ..shared.torch_internals import swap_contents
+from ..shared.torch_internals import has_saving_hooks, swap_contents
 from ..shared.unrecorded import unrecorded
 from . import graphs
 from .examples import estimate, imitate, keep_number, scale
@@ -145,7 +145,7 @@ class MicroBatch:
         self._has_other_graphs |= any(x.grad_fn is not None for x in call.other_tensors)
         if not self._state.can_defer:
             return
-        if call.module is not None and graphs.has_saving_hooks():
+        if call.module is not None and has_saving_hooks():
             self._state.forbid("the script checkpoints or offloads activations outside its model")
         if any(map(is_cache, call.leaves)):
             self._state.forbid("the script passes a cache to its model")

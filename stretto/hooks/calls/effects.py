@@ -55,7 +55,7 @@ def summarize(
     return summary
 
 
-def read_effects(call: Call) -> dict[tuple[str, int], object]:
+def read_effects(call: Call, is_ignored: Callable[[object], bool] = lambda _: False) -> dict[tuple[str, int], object]:
     """Return a summary of a module's arguments and attributes, by name. A training does not read batch norm's."""
     if call.module is None:
         return {}
@@ -64,7 +64,7 @@ def read_effects(call: Call) -> dict[tuple[str, int], object]:
         for module in call.module.modules()
         if not isinstance(module, NormBase)
         for name, value in {**vars(module), **own_buffers(module), **own_parameters(module)}.items()
-        if name not in _OF_PYTORCH
+        if name not in _OF_PYTORCH and not is_ignored(value)
     }
     arguments = [(id(x), isinstance(x, Tensor) and count_writes(x)) for x in leaves(call.arguments)]
     return {**state, (f"the arguments of {call.name}", 0): arguments}

@@ -16,7 +16,8 @@ from torch import Tensor
 _COMMON_LEAVES: Final = (int, float, str, type(None), Tensor)
 
 
-def _items(tree: Any) -> list[tuple[Any, Any]] | None:
+def list_children(tree: Any) -> list[tuple[Any, Any]] | None:
+    """Return the keys and the children of a container; None for a leaf."""
     if issubclass(type(tree), _COMMON_LEAVES):
         return None
     if type(tree) is dict:
@@ -50,7 +51,7 @@ def _collect(trees: Iterable[Any], found: list[Any]) -> None:
             _collect(tree, found)
         elif kind is dict:
             _collect(tree.values(), found)
-        elif issubclass(kind, _COMMON_LEAVES) or (items := _items(tree)) is None:
+        elif issubclass(kind, _COMMON_LEAVES) or (items := list_children(tree)) is None:
             found.append(tree)
         else:
             _collect((child for _, child in items), found)
@@ -60,13 +61,18 @@ def map_leaves(function: Callable[[Any], Any], tree: Any) -> Any:
     """Return a copy of the containers, with ``function(leaf)`` in place of each leaf."""
     if type(tree) is list:
         return [map_leaves(function, child) for child in tree]
-    if (items := _items(tree)) is None:
+    if (items := list_children(tree)) is None:
         return function(tree)
-    children = [map_leaves(function, child) for _, child in items]
+    return replace_children(tree, [(key, map_leaves(function, child)) for key, child in items])
+
+
+def replace_children(tree: Any, items: list[tuple[Any, Any]]) -> Any:
+    """Return a copy of a container, with other children for all its keys."""
     if isinstance(tree, tuple):
+        children = [child for _, child in items]
         return tuple.__new__(type(tree), children) if hasattr(tree, "_fields") else type(tree)(children)
     result = copy.copy(tree)
-    for (key, _), child in zip(items, children, strict=True):
+    for key, child in items:
         is_item = isinstance(tree, (list, UserDict)) or (isinstance(tree, dict) and key in tree)
         (result if is_item else vars(result))[key] = child
     return result
@@ -74,7 +80,7 @@ def map_leaves(function: Callable[[Any], Any], tree: Any) -> Any:
 
 def outline(describe: Callable[[Any], object], tree: Any) -> object:
     """Return a hashable description of the containers and their leaves."""
-    if (items := _items(tree)) is None:
+    if (items := list_children(tree)) is None:
         return describe(tree)
     return type(tree), tuple((key, outline(describe, child)) for key, child in items)
 

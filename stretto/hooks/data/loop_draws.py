@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 from torch import Tensor
 
 from ..shared.devices import is_capturing
+from ..shared.generator_states import list_generator_owners
 from ..shared.reasons import Cause, because
 from .passes import DataProgress
-from .random_streams import list_generator_owners
 from .shards import Seat
 
 _KEPT_GAPS: Final = 8

@@ -96,9 +96,16 @@ class Order:
     sizes: list[int] = field(default_factory=list)
     """The number of indices in each of these parts."""
     wholes: dict[int, Any] = field(default_factory=dict)
-    """The indices of the latest batches that were cut, by their numbers."""
+    """The indices of the latest batches, by their numbers."""
+    filled: dict[int, int] = field(default_factory=dict)
+    """By its number, the size to which a slice is filled."""
     withheld: list[Any] | None = None
     """What other machines get instead of this one, until the pass shows that it trains."""
+
+    def keep_whole(self, number: int) -> None:
+        """The script gets the whole batch in place of this filled slice."""
+        self.slices[number] = None
+        self.sizes[number] = self.filled.pop(number)
 
     def withhold(self, item: Any) -> None:
         if (withheld := self.withheld) is not None:

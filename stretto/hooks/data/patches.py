@@ -18,13 +18,13 @@ from ..shared.import_watch import fall_back, when_imported
 from ..shared.seeds import derive_seed
 from ..shared.unrecorded import unrecorded
 from .digests import length_of
-from .empty_slices import fetch
 from .fastai import patch_fastai
 from .keras import patch_keras
 from .lazy_batches import OwnIndices
 from .loaders import Loaders
 from .passes import Pass
 from .random_streams import CommonState, separate_worker
+from .slice_loading import fetch
 from .sources import batch_samplers_of, sampler_of
 
 

@@ -23,6 +23,7 @@ import torch
 from torch import Tensor
 
 from ..shared.devices import accelerator_in_use
+from ..shared.generator_states import list_generator_owners
 from ..shared.optional_numpy import HAS_NUMPY, np
 from ..shared.seeds import derive_seed
 from ..shared.torch_internals import count_ranks
@@ -352,12 +353,6 @@ def _set_states(python: Any, numpy: Any) -> None:
     random.setstate(python)
     if HAS_NUMPY:
         np.random.mtrand.set_bit_generator(numpy)
-
-
-def list_generator_owners() -> list[Any]:
-    """Return the modules of PyTorch whose ``get_rng_state()`` matters to this process."""
-    kind = accelerator_in_use()
-    return [torch, torch.get_device_module(kind)] if kind else [torch]
 
 
 def describe_generators() -> object:

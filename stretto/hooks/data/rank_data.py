@@ -24,10 +24,8 @@ from .checks.choices import ChoiceChecks
 from .checks.collators import SlicedCollators
 from .checks.comparisons import Comparisons
 from .checks.notes import DataWarnings
-from .checks.probes import has_position
 from .checks.resumes import ResumeChecks
 from .interleaving import Interleaving
-from .lazy_batches import can_defer
 from .lazy_loading import LazyLoading
 from .loaders import Loaders
 from .passes import DataProgress, Pass, Place
@@ -35,6 +33,7 @@ from .random_streams import CommonState, RandomStreams, is_pool_worker, seed_pro
 from .shards import Seat
 from .shuffle_state import ShuffleState
 from .single_batch import load_batch
+from .slice_loading import can_load_again
 from .slices import Slices
 from .sources import Source, Sources
 from .watch import Watch
@@ -60,6 +59,7 @@ class RankData:
         self._evaluated = 0
         self._bookmark = Bookmark(self._progress, shard)
         self.slices = Slices(self.controller, self._progress, self.shortcuts)
+        self.slices.load_whole = self.load_whole_batch
         self.loading = LazyLoading(self.controller, self._sources, self._seat.streams, say)
         self.on_epoch_end: Callable[[], None] = lambda: None
         """Called on all ranks when the script asks the training pass for a batch after its last one."""
@@ -107,14 +107,20 @@ class RankData:
         )
         self.name_training(loader)
 
-    def load_whole_batch(self, current: Pass) -> Any:
-        """Return the batch from which the latest one of this pass was cut; None if only its loader can make that."""
-        loader = current.find_loader()
-        if loader is None or not can_defer(loader) or has_position(loader.dataset):
+    def load_whole_batch(
+        self, current: Pass, number: int | None = None, collate: Callable[[Any], Any] | None = None
+    ) -> Any:
+        """Return a whole batch of this pass, by default the latest; None if only its loader can make that.
+
+        ``collate`` makes another collator from the loader's. A worker runs that, so the script's keeps its state.
+        """
+        if not can_load_again(loader := current.find_loader()):
             return None
-        indices = current.order.wholes[current.discarded + current.drawn - 1]
-        with CommonState(self.streams, derive_seed(self._seed, self.controller.counter.current_step)):
-            return load_batch(loader, indices, loader.collate_fn, in_worker=loader.num_workers > 0)
+        number = current.discarded + current.drawn - 1 if number is None else number
+        collator = loader.collate_fn if collate is None else collate(loader.collate_fn)
+        in_worker = loader.num_workers > 0 or collate is not None
+        with CommonState(self.streams, derive_seed(self._seed, self.controller.counter.current_step, number)):
+            return load_batch(loader, current.order.wholes[number], collator, in_worker=in_worker)
 
     def name_training(self, loader: object) -> None:
         if isinstance(loader, DataLoader):

@@ -5,7 +5,7 @@ A loader is sliced only once it is known to train. So a pass that computes stati
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -13,14 +13,16 @@ from typing import Any, Final, NamedTuple
 from torch import Tensor
 
 from ..shared.optional_numpy import HAS_NUMPY, np
+from ..shared.reasons import Cause, because
 from ..shared.recipes import Recipe
 from ..shared.shortcut_use import Shortcuts
 from ..shared.shortcuts import SLICING
+from ..shared.torch_internals import count_ranks
 from ..step.controller import StepController
-from .empty_slices import SliceIndices, Substitute
 from .orders import Order
 from .passes import DataProgress, Pass
 from .shards import delegate_state
+from .slice_loading import FilledSlice, SliceIndices, Substitute, can_load_again
 from .sources import Source
 
 _UNDER_WAY: Final = 4096
@@ -28,12 +30,20 @@ _UNDER_WAY: Final = 4096
 
 
 class LossVerdict(NamedTuple):
-    """What the test of the loss has found. Batch norm needs ``least_samples`` in a slice."""
+    """What the test of the loss has found.
+
+    Attributes:
+        least_samples: those that batch norm needs in a slice.
+        fills: by source, what fills a slice, given its size and that of its batch. None if slices stay short.
+        whole_steps: those that the next tests need whole.
+    """
 
     may_cut: bool = True
     keeps_loss: bool = False
     obstacle: str = ""
     least_samples: int = 1
+    fills: Mapping[Any, Callable[[int, int, Any], Any]] | None = None
+    whole_steps: frozenset[int] = frozenset()
 
 
 class Slices:
@@ -46,16 +56,23 @@ class Slices:
         self._passes: dict[Source, Pass] = {}
         self._sizes: dict[Source, int] = {}
         self._batches_ahead = 0
-        self._places: dict[int, tuple[list[float | None], int]] = {}  # Of the recent slices, by their keys.
+        self._places: dict[int, tuple[Source, Order, int]] = {}  # Of the recent slices, by their keys.
         self._key = 0
         self._keeps_next_whole = False
         self.verdict = LossVerdict()
+        self.load_whole: Callable[[Pass, int], Any] = lambda *_: None
         self.find_recorded_sizes: Callable[[int], list[int]] = lambda _: []
         """Returns those of the slices of a replayed step. The script may count their samples."""
 
     @property
     def are_cut(self) -> bool:
         return self._controller.division.cut is not None
+
+    @property
+    def usual_size(self) -> int:
+        """The samples in this machine's slice of a full batch."""
+        current = self._progress.latest
+        return 0 if current is None else round(self._sizes.get(current.source, 0) * (self.latest or 0))
 
     @property
     def read_ahead(self) -> int:
@@ -95,7 +112,9 @@ class Slices:
             obstacle = f"its batch norm needs {verdict.least_samples} samples in a slice"
         is_mean = verdict.keeps_loss and source.trains  # (what list(loader) has read is never cut)
         is_mean |= SLICING in self._shortcuts.disabled  # Whole batches keep any loss.
-        return replace(recipe, slices=slices, is_mean=is_mean, loss_obstacle=obstacle)
+        return replace(
+            recipe, slices=slices, is_mean=is_mean, loss_obstacle=obstacle, is_filled=verdict.fills is not None
+        )
 
     def count_indices(self, current: Pass) -> int:
         """Return those of the last batch that the script has got from a pass; 0 if its batches cannot be cut."""
@@ -103,12 +122,26 @@ class Slices:
         number = current.discarded + current.drawn - 1
         return sizes[number] if current.divided and number < len(sizes) else 0
 
+    def count_rows(self, current: Pass) -> int:
+        """Return the same, but with the repeated samples of a filled slice."""
+        return current.order.filled.get(current.discarded + current.drawn - 1) or self.count_indices(current)
+
     def receive(self, batch: Any) -> Any:
-        """Return what a loader has loaded. A batch in place of an empty slice does not count."""
-        if not isinstance(batch, Substitute):
+        """Return what the script gets of a batch that a loader has loaded."""
+        if not isinstance(batch, (Substitute, FilledSlice)):
             return batch
-        fractions, number = self._places[batch.key]
-        fractions[number] = 0.0
+        source, order, number = self._places[batch.key]
+        if isinstance(batch, FilledSlice):
+            if order.withheld is None or order is not source.order:
+                return batch.batch
+            order.keep_whole(number)  # The workers have cut it before the pass has turned out to evaluate.
+            return self.load_whole(self._passes[source], number)
+        if number not in order.filled:
+            order.slices[number] = 0.0
+            return batch.batch
+        order.keep_whole(number)
+        if count_ranks() > 1:
+            self._controller.training.note_deviation(because(Cause.INEXACT_SLICES, "its collate_fn drops samples"))
         return batch.batch
 
     @property
@@ -139,6 +172,10 @@ class Slices:
         self._keeps_next_whole = False
         step = self._controller.counter.current_step + ahead
         may_cut &= not self._controller.orders.keeps_whole(step)
+        if (fills := self.verdict.fills) is not None:
+            may_cut &= source in fills and step not in self.verdict.whole_steps and not _may_evaluate(current, order)
+        order.wholes[len(order.slices)] = batch
+        order.wholes.pop(len(order.slices) - _UNDER_WAY, None)
         cut = self._controller.division.cut
         if cut is None or not (source.trains and may_cut and self._shortcuts.begin(SLICING)):
             order.slices.append(None)
@@ -146,22 +183,29 @@ class Slices:
             return batch
         part = self._controller.orders.assignment_for(step, recipe.micro_batches)
         own = cut(part, len(batch), size, number)
-        order.wholes[len(order.slices)] = batch
-        order.wholes.pop(len(order.slices) - _UNDER_WAY, None)
         order.slices.append(len(own) / len(batch))
         if not own and (sizes := self.find_recorded_sizes(step)):
-            own = range(sizes[number % self._batches_per_step % len(sizes)])
+            recorded = sizes[number % self._batches_per_step % len(sizes)]
+            if fills is None or recorded < len(batch):  # The record may be older than filled slices.
+                own = range(recorded)
+                fills = None
         own = own or range(2)  # (the script needs a batch, and batch norm a pair)
+        order.sizes.append(len(indices := batch[own.start : own.stop]))
+        if fills is not None and len(indices) < len(batch):
+            order.filled[len(order.slices) - 1] = len(batch)
+            found = self._add_whole(indices, batch, source, order)
+            found.fill = partial(fills[source], len(indices), len(batch))
+            return found
         if order.withheld is not None and (rest := [*batch[: own.start], *batch[own.stop :]]):
             order.withhold(rest)
-        order.sizes.append(len(indices := batch[own.start : own.stop]))
-        return self._add_whole(indices, batch, order) if isinstance(batch, list) else indices
+        return self._add_whole(indices, batch, source, order) if isinstance(batch, list) else indices
 
-    def _add_whole(self, indices: list[Any], whole: list[Any], order: Order) -> SliceIndices:
+    def _add_whole(self, indices: Any, whole: Any, source: Source, order: Order) -> SliceIndices:
         self._key += 1
-        self._places[self._key] = (order.slices, len(order.slices) - 1)
+        self._places[self._key] = (source, order, len(order.slices) - 1)
         self._places.pop(self._key - _UNDER_WAY, None)
         found = SliceIndices(indices)
+        found.own = indices
         found.whole = whole
         found.key = self._key
         return found
@@ -179,6 +223,16 @@ class Slices:
         if unread <= 0:  # The script asks for this very batch, however many its step has had.
             return number, 0
         return number, waiting // self._batches_per_step * self._progress.steps_per_batch
+
+
+def _may_evaluate(current: Pass | None, order: Order) -> bool:
+    """Return whether the next batch must be whole, since its pass has yet to show that it trains.
+
+    The first batch shows that. Those that workers load meanwhile are cut if they can be loaded again.
+    """
+    if order.withheld is None or current is None:
+        return False
+    return not order.slices or current.drawn > 0 or not can_load_again(current.find_loader())
 
 
 def _is_list_of_indices(batch: Any) -> bool:

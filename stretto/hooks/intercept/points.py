@@ -7,7 +7,7 @@ The handlers of a ``Point`` surround each other, the first one outermost. Each i
 and ``proceed(...)`` calls the next one, and at last the function itself. Those of an ``Event`` are called in turn,
 after its function. ``Feature`` says where their code is. RANK, which counts the steps of a training process and
 all-reduces them, is always in use. After two steps, a run with slices drops MICRO_BATCHES, and one with micro-batches
-drops TAKEOVER and LOSS_WEIGHTS. A plain loop gets REPLAY then. TURN_TAKING only watches until the machines
+drops TAKEOVER, LOSS_WEIGHTS and FILLING. A plain loop gets REPLAY then. TURN_TAKING only watches until the machines
 take turns at whole steps. The methods of tensors are in ``tensors``.
 """
 
@@ -22,7 +22,8 @@ MODULE_CALL = ModuleCall(
     order=[
         Feature.REPLAY,  # In a skipped step, returns placeholders instead of proceeding.
         Feature.TURN_TAKING,  # In another machine's turn, returns the outputs of this machine's last one.
-        Feature.TAKEOVER,  # In a few steps, records the call, to repeat it on the whole batch if a slice is lost.
+        Feature.RECORDING,  # In a few steps, records the call, to repeat it on slices or on a whole batch.
+        Feature.FILLING,  # Proceeds with the real rows of a filled slice, and fills the outputs.
         Feature.MICRO_BATCHES,  # For another machine's micro-batch, returns placeholders that it can compute later.
     ],
 )
@@ -35,14 +36,15 @@ BACKWARD = Backward(
         # Does not proceed in another machine's turn, and .grad gets an earlier value, which is never applied. Of a
         # machine's several turns in one cycle, it keeps the gradients until the last one.
         Feature.TURN_TAKING,
-        # Ends the recording of the forward pass, if there is one, and proceeds.
+        # Counts the passes of the step, and proceeds.
         Feature.TAKEOVER,
         # Proceeds only for this machine's micro-batches, and keeps RANK from all-reducing. It all-reduces the sum
         # itself: after the step's last micro-batch, or earlier if the script reads a gradient or steps. All machines
         # proceed with a pass that has further arguments, such as retain_graph.
         Feature.MICRO_BATCHES,
         # Reads from the graph how many samples or tokens the loss is a mean over, which gives this slice its weight,
-        # and proceeds. In a few steps, it first tests that the loss treats each sample on its own.
+        # and proceeds. In a few steps, it first tests that the loss treats each sample on its own, and afterward
+        # compares the gradient with that of slices.
         Feature.LOSS_WEIGHTS,
         # Proceeds to PyTorch with the loss times this machine's part of the step, while a thread may send finished
         # gradients. Then it waits for the all-reduce, which leaves the gradients of all machines in .grad. If a slice
@@ -70,7 +72,9 @@ SCALER_STEP = Point(
 )
 SCALER_UPDATE = Point("torch.amp:GradScaler.update", order=[Feature.REPLAY, Feature.TURN_TAKING])
 # The rank fires these from PyTorch's hooks around optimizer.step(). DIVISION chooses the features of the next step.
-BEFORE_UPDATE = Event(order=[Feature.TURN_TAKING, Feature.MICRO_BATCHES, Feature.TAKEOVER, Feature.REPLAY])
+BEFORE_UPDATE = Event(
+    order=[Feature.FILLING, Feature.RECORDING, Feature.TURN_TAKING, Feature.MICRO_BATCHES, Feature.REPLAY]
+)
 STEP_END = Event(
     order=[
         Feature.LOSS_WEIGHTS,
@@ -83,8 +87,9 @@ STEP_END = Event(
 )
 AFTER_UPDATE = Event(order=[Feature.TURN_TAKING, Feature.REPLAY])
 BEFORE_FIRST_SYNC = Event(order=[Feature.MICRO_BATCHES])
-AFTER_SYNC = Event(order=[Feature.REPLAY, Feature.TURN_TAKING])  # Also after an update that needed no sync point.
-EPOCH_END = Event(order=[Feature.TURN_TAKING, Feature.REPLAY])
+# Also after an update that needed no sync point.
+AFTER_SYNC = Event(order=[Feature.REPLAY, Feature.TURN_TAKING, Feature.RECORDING])
+EPOCH_END = Event(order=[Feature.FILLING, Feature.TURN_TAKING, Feature.REPLAY])
 ZERO_GRAD = Event("torch.optim:Optimizer.zero_grad", "torch.nn:Module.zero_grad", order=[Feature.RANK])
 
 # Modules, optimizers and schedulers
@@ -121,7 +126,7 @@ OWN_LOADER_LEN = Point(order=[Feature.DATA])  # Of the script's subclasses.
 INDEX_SAMPLER = Point(f"{_LOADER}._index_sampler", order=[Feature.DATA])
 GET_ITERATOR = Point(f"{_LOADER}._get_iterator", order=[Feature.DATA])
 ITERATOR_INIT = Point(f"{_ITERATOR}.__init__", order=[Feature.REPLAY, Feature.DATA])
-NEXT_BATCH = Point(f"{_ITERATOR}.__next__", order=[Feature.REPLAY, Feature.DATA])
+NEXT_BATCH = Point(f"{_ITERATOR}.__next__", order=[Feature.FILLING, Feature.REPLAY, Feature.DATA])
 NEXT_INDEX = Point(f"{_ITERATOR}._next_index", order=[Feature.REPLAY])
 FETCH = Point("torch.utils.data._utils.fetch:_MapDatasetFetcher.fetch", order=[Feature.REPLAY, Feature.DATA])
 RANDOM_SPLIT = Point("torch.utils.data.dataset:random_split", order=[Feature.DATA])

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch import Tensor
 
+from ..filling.rows import Fill
 from .labels import NONE, label_samples, uniform
 
 _DEPTH: Final = 4
@@ -47,8 +48,9 @@ class Batches:
         self._by_fraction: dict[float | None, Batch] = {}
         self.thread: int | None = None
 
-    def add(self, source: object, content: Any, indices: int, sliced: float | None) -> Batch:
-        batch = _measure(content, Batch(indices, indices, sliced), self._by_source.get(source))
+    def add(self, source: object, content: Any, fill: Fill, sliced: float | None) -> Batch:
+        batch = _measure(content, Batch(fill.size, fill.size, sliced), self._by_source.get(source))
+        batch = batch._replace(indices=fill.own, samples=batch.samples * fill.own // fill.size)
         self._by_source[source] = batch
         self._by_fraction[sliced] = batch
         self.thread = get_ident()

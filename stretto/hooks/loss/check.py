@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from threading import get_ident
 from typing import Any, Final
 
@@ -15,18 +16,23 @@ from ..data.lazy_batches import LazyBatch
 from ..data.passes import Pass
 from ..data.rank_data import RankData
 from ..data.slices import LossVerdict
+from ..filling.layouts import LoopLayout
+from ..filling.rows import Fill
 from ..intercept import points
 from ..intercept.patch import Function, assigned
 from ..shared.features import Feature
 from ..shared.shortcuts import LOSS_TEST
-from ..shared.torch_internals import count_ranks, has_compiled_functions, without_modes
+from ..shared.torch_internals import count_ranks, has_compiled_functions, without_dispatch_modes, without_modes
+from ..shared.unrecorded import unrecorded
 from .batches import Batch, Batches, label_batch
 from .findings import Findings
+from .plain_loop import PlainLoop
 from .skips import SkippedSlices
 from .terms import ObstacleError
 from .trace import Trace
 from .watcher import Watcher
-from .weighing import Weighing
+from .weighing import LEAST_FOR_BATCH_NORM, Weighing
+from .weights import Reference
 
 _STEPS: Final = 2
 """The length of a test. Its second step shows what the script carries from batch to batch."""
@@ -36,13 +42,32 @@ _PATIENCE: Final = 20
 """So many steps are traced while a new formula is awaited, as that of a GAN's generator or of a lazy penalty."""
 _REPEATS: Final = frozenset(2**power for power in range(6, 32))
 """The test is repeated after these steps, since a model may change beneath the same formula."""
-_LEAST_FOR_BATCH_NORM: Final = 16
+_TESTED_STEPS: Final = frozenset(step + 1 + number for step in _REPEATS for number in range(_STEPS))
 
 
 class LossCheck:
-    """The tests of one rank. ``is_forced``: whether the user has asked for slices, whatever the loss."""
+    """The tests of one rank. ``is_forced``: whether the user has asked for slices, whatever the loss.
 
-    def __init__(self, data: RankData, say: Callable[[str], None], *, is_forced: bool) -> None:
+    A plain ``loop`` is tested on whole batches, and a framework on whatever it gets. Inside ``untimed()``, the time
+    does not count as that of a step.
+    """
+
+    def __init__(
+        self,
+        data: RankData,
+        say: Callable[[str], None],
+        loop: PlainLoop | None = None,
+        untimed: Callable[[], AbstractContextManager[None]] = nullcontext,
+        *,
+        is_forced: bool,
+    ) -> None:
+        self._loop = loop or PlainLoop(data)
+        self._untimed = untimed
+        self._progress = data.progress
+        self._tests_next_epoch = False
+        self._awaits_whole_batch = False  # Whether a test is due, but the latest batch does not suit it.
+        self._holds_slices = False  # Until that test has ended.
+        self._misfits: set[str] = set()
         self._slices = data.slices
         self._shortcuts = data.shortcuts
         self._collators = data.collators
@@ -96,6 +121,7 @@ class LossCheck:
         if self._findings.is_complete:
             self._end_test()
             self._findings = Findings()
+            self._loop.filling.layout = LoopLayout()
             self._steps_left = _STEPS
         if isinstance(optimizer, LBFGS):
             self._findings.obstacle = "L-BFGS decides by the value of the loss"
@@ -110,12 +136,21 @@ class LossCheck:
     def has_sums(self) -> bool:
         return self._findings.has_sums
 
+    @property
+    def _is_filled(self) -> bool:
+        return self._loop.is_filled(self._findings)
+
+    @property
+    def _obstacle(self) -> str:
+        return self._findings.obstacle or (self._findings.fill_obstacle if self._is_filled else "")
+
     def paused(self) -> AbstractContextManager[None]:
         """Inside, the script computes nothing. A test that is due goes on afterward."""
         self._drop_trace()
         return assigned(self, "_is_paused", True)
 
     def _drop_trace(self) -> None:
+        self._loop.test.end(self._findings)
         self._shortcuts.end(LOSS_TEST)
         self._watcher.trace = None
         self._watcher.update()
@@ -126,27 +161,67 @@ class LossCheck:
 
     def on_batch(self, current: Pass, content: object) -> None:
         indices = self._slices.count_indices(current)
-        if not (indices and self._is_needed) or self._is_paused or isinstance(content, LazyBatch):
+        fill = Fill(indices, self._slices.count_rows(current))
+        is_in_loop = get_ident() == self._thread
+        if indices and is_in_loop:
+            self._loop.filling.end()
+            self._loop.test.end_batch()
+        if self._is_paused or not indices:
             return
-        batch = self._batches.add(current.source, content, indices, self._slices.latest)
-        if get_ident() == self._thread and not self._controller.training.is_run_by_trainer:
-            self._skips.on_batch(current, batch, self._controller.training.recipe.micro_batches)
+        if self._is_needed and not isinstance(content, LazyBatch):
+            self._follow_batch(current, content, fill)
+        if fill.own < fill.size and is_in_loop:
+            self._loop.on_filled_batch(current, fill, self._findings, self._weighing.doubt)
+
+    def _follow_batch(self, current: Pass, content: object, fill: Fill) -> None:
+        batch = self._batches.add(current.source, content, fill, self._slices.latest)
+        is_in_loop = get_ident() == self._thread
+        if not is_in_loop:
+            self._findings.fill_obstacle = "another thread draws its batches"
         if batch.sliced and not batch.is_padded:
             self._test_collator(current)
+        if self._is_filled:
+            self._plan_whole_test(current, batch)
+        else:
+            self._watch_short_slices(current, batch)
+        if self._steps_left and batch.samples > 1 and self._may_get_slices and not self._awaits_whole_batch:
+            self._begin_test()
+        if is_in_loop:
+            self._end_batch()
+            self._watcher.update()
+        if (trace := self._watcher.trace) is not None:
+            with without_modes():
+                trace.add_batch(label_batch(content, batch), batch.samples, fill.own)
+            is_own_loop = is_in_loop and not self._controller.training.is_run_by_trainer
+            if batch.sliced is None and is_own_loop and self._can_test(trace, batch):
+                samples = min(batch.samples, fill.own)
+                self._loop.test.begin_batch(trace, current, content, samples, may_fill=self._loop.is_plain())
+
+    def _plan_whole_test(self, current: Pass, batch: Batch) -> None:
+        """A new loader needs a test. So does the second epoch, which may read what the first has left."""
+        is_new_epoch = self._tests_next_epoch and self._findings.has_filled and current is not self._progress.leading
+        is_new_source = current.source.trains and current.source not in self._loop.filling.layout.batches
+        if is_new_epoch or is_new_source:
+            self._tests_next_epoch &= not is_new_epoch
+            self._steps_left = self._steps_left or 1
+        if self._obstacle and self._findings.is_complete:
+            self._steps_left = 0
+        is_unsuited = batch.sliced is not None or self._controller.orders.is_fast_forwarding
+        self._awaits_whole_batch = bool(self._steps_left) and is_unsuited
+        self._holds_slices |= self._awaits_whole_batch and not self._controller.orders.is_fast_forwarding
+        if is_unsuited and self._watcher.trace is not None:
+            self._drop_trace()
+        self._publish()
+
+    def _watch_short_slices(self, current: Pass, batch: Batch) -> None:
+        if get_ident() == self._thread and not self._controller.training.is_run_by_trainer:
+            self._skips.on_batch(current, batch, self._controller.training.recipe.micro_batches)
         if batch.sliced and self._skips.has_trained and current.steps and not self._has_own_count:
             self._count_apart(current)
         if batch.sliced == 0:
             self._weighing.on_dummy_batch(is_in_background=get_ident() != self._thread)
         if batch.sliced and self._findings.may_use_batch_size and not self._skips.has_trained:
             self._steps_left = max(1, self._steps_left)  # The first slice shows whether that is a constant.
-        if self._steps_left and batch.samples > 1 and self._may_get_slices:
-            self._begin_test()
-        if get_ident() == self._thread:
-            self._end_batch()
-            self._watcher.update()
-        if (trace := self._watcher.trace) is not None:
-            with without_modes():
-                trace.add_batch(label_batch(content, batch), batch.samples, indices)
 
     def _begin_test(self) -> None:
         if self._shortcuts.begin(LOSS_TEST):
@@ -197,32 +272,61 @@ class LossCheck:
         if self._batches.thread != self._thread:  # (it reads ahead, so its batches do not tell the passes)
             self._ordinal = 0
         if self._steps_left and self._batches.thread is not None:
-            self._steps_left -= 1
+            self._steps_left -= not self._awaits_whole_batch
             if not self._steps_left:
                 self._end_test()
-        elif self._controller.counter.current_step in _REPEATS:
+        elif self._controller.counter.current_step in _REPEATS and not self._controller.orders.is_fast_forwarding:
             self._steps_left = _STEPS
         self._watcher.update()
 
     @contextmanager
     def backward(self, loss: object) -> Iterator[None]:
         """Surround each outermost backward pass with it."""
-        with self._watcher.paused(), ExitStack() as hooks:
+        self._loop.filling.pause()
+        with self._watcher.paused(), self._loop.test.backward(), ExitStack() as hooks:
+            tested = None
             work = self._controller.work
             batch = self._batches.find(self._slices.latest if work.plan is None else work.sliced)
             if batch is not None and self._is_needed:
                 with without_modes():
-                    self._examine(loss, batch, hooks)
+                    tested = self._examine(loss, batch, hooks)
             elif work.plan is None:
                 work.weigh_by_count(None)
             yield
+            if tested is not None and isinstance(loss, Tensor):
+                with self._untimed(), unrecorded, without_dispatch_modes():
+                    self._loop.test.examine(self._findings, loss, tested, self._ordinal_of_loss)
+            self._check_filled_pass()
         self._ordinal += 1
-        if self._findings.obstacle or (self._passes >= _PASSES and not self._awaits_formula):
+        has_failed = self._obstacle if self._findings.is_complete else self._findings.obstacle
+        if has_failed or (self._passes >= _PASSES and not self._awaits_formula):
             self._end_test()
         self._watcher.update()
 
-    def _examine(self, loss: object, batch: Batch, hooks: ExitStack) -> None:
-        ordinal = self._ordinal if self._controller.training.recipe.micro_batches == 1 else 0
+    def _check_filled_pass(self) -> None:
+        """A module that has computed all rows has counted some samples more often than others."""
+        if (filled := self._loop.filling.batch) is None or self._controller.orders.is_fast_forwarding:
+            return
+        if filled.has_cut and not filled.misfit:
+            return
+        if not filled.fill.is_even or self._findings.has_inner_terms:
+            self._weighing.doubt(f"{filled.misfit or 'its model'} has got rows that could not be reduced to the slice")
+        if filled.misfit not in self._misfits:
+            self._misfits.add(filled.misfit)
+            self._steps_left = self._steps_left or _STEPS
+
+    @property
+    def _ordinal_of_loss(self) -> int:
+        return self._ordinal if self._controller.training.recipe.micro_batches == 1 else 0
+
+    def _examine(self, loss: object, batch: Batch, hooks: ExitStack) -> Reference | None:
+        """Weigh a loss. Return its reference if it has just passed a test."""
+        ordinal = self._ordinal_of_loss
+        tested = None
+        self._weighing.is_compared = self._loop.is_plain()
+        if self._needs_whole_batch and batch.sliced is None and not self.is_watching:
+            self._loop.check_compiled(self._findings)
+            self._announce_fill_obstacle()
         self._skips.on_backward(batch)
         self._needs_whole_batch &= batch.sliced is not None
         try:
@@ -230,7 +334,8 @@ class LossCheck:
                 raise ObstacleError("its backward pass does not begin with a single loss")
             if self._watcher.trace is not None:
                 self._test(self._watcher.trace, loss, ordinal, batch)
-            doubt = self._weighing.weigh(self._findings, loss, ordinal, batch, hooks)
+                tested = self._findings.match(loss, ordinal)
+            doubt = self._weighing.weigh(self._findings, loss, ordinal, batch, self._loop.filling.batch, hooks)
             if doubt is None:
                 self._await_formula()
             elif doubt and not (self._findings.is_complete or self._is_forced or count_ranks() > 1):
@@ -240,6 +345,7 @@ class LossCheck:
         except (RuntimeError, AttributeError, TypeError) as error:  # (a library may hide what a node has saved)
             self._refuse(f"the graph of its loss cannot be read ({error})", batch)
         self._publish()
+        return None if tested is None or self._findings.obstacle else tested[0]
 
     def _test(self, trace: Trace, loss: Tensor, ordinal: int, batch: Batch) -> None:
         self._passes += 1
@@ -248,17 +354,19 @@ class LossCheck:
             raise ObstacleError(f"its samples cannot be followed through {trace.failure}")
         if not self._can_test(trace, batch):
             return
-        self._findings.compare_divisors(trace.divisors)
-        self._findings.compare_views(trace.views)
+        if not (self._is_filled and self._findings.is_complete):
+            self._findings.compare_divisors(trace.divisors)
+            self._findings.compare_views(trace.views)
         self._findings.new_data = trace.new_data
         self._findings.has_batch_norm |= trace.has_batch_norm
         if (reference := self._findings.add(loss, ordinal, batch.samples)) is None:
             return
         self._needs_whole_batch |= reference.has_sums and batch.sliced is not None
+        was_sliced = self._awaits_formula and self._findings.has_filled
         if self._awaits_formula:
             self._awaits_formula = False
             self._steps_left = 1
-        if batch.sliced is not None and not reference.has_plain_means:
+        if (batch.sliced is not None or was_sliced) and not reference.has_plain_means:
             self._weighing.doubt("its loss has changed, and the first slices of the new one had estimated weights")
 
     def _can_test(self, trace: Trace, batch: Batch) -> bool:
@@ -276,10 +384,27 @@ class LossCheck:
         self._awaits_formula = False
         if self._controller.work.plan is None:
             self._controller.work.weigh_by_count(None)
-        if batch.sliced is not None:
+        if batch.sliced is not None or self._findings.has_filled:
             self._weighing.doubt(obstacle)
-        if self._controller.syncs.has_synced and not self._is_forced:
-            self._weighing.say_once(f"From now on, each machine computes whole batches, because {obstacle}.")
+        if self._controller.syncs.has_synced and (self._is_filled or not self._is_forced):
+            self._weighing.say_once(f"From now on, the batches stay whole, because {obstacle}.")
+
+    def _announce_fill_obstacle(self) -> None:
+        if self._obstacle and self._controller.syncs.has_synced and not self._findings.obstacle:
+            if self._findings.has_filled:
+                self._weighing.doubt(self._obstacle)
+            self._weighing.say_once(f"From now on, the batches stay whole, because {self._obstacle}.")
+
+    def _end_loop_test(self, trace: Trace) -> None:
+        found = self._findings
+        with without_modes(), unrecorded:
+            self._loop.test.end(found)
+            self._loop.compare_older_tensors(found)
+        self._tests_next_epoch |= bool(found.older_tensors) and not found.is_complete
+        latest = self._progress.latest
+        if latest is not None and trace.longest_table >= (latest.source.size or math.inf):
+            found.note_table()
+        self._announce_fill_obstacle()
 
     def _end_test(self) -> None:
         if self._awaits_formula:
@@ -288,9 +413,13 @@ class LossCheck:
         if self._passes and not self._findings.has_samples:
             self._findings.obstacle = self._findings.obstacle or "its loss cannot be followed back to its batch"
         self._awaits_formula = False
-        if not self._findings.is_complete and self._findings.has_sums and has_compiled_functions():
-            self._needs_whole_batch = True  # It shows whether the compiler hides the sum.
-        self._findings.is_complete = True
+        if self._watcher.trace is not None:
+            self._end_loop_test(self._watcher.trace)
+        if not self._findings.is_complete and (self._findings.has_sums or self._is_filled) and has_compiled_functions():
+            self._needs_whole_batch = True  # It shows whether the compiler hides the sum, or the calls of the model.
+            self._loop.watch_compiled()
+        self._findings.end_test()
+        self._awaits_whole_batch = self._holds_slices = False
         self._steps_left = 0
         self._watcher.trace = None
         self._shortcuts.end(LOSS_TEST)
@@ -300,9 +429,14 @@ class LossCheck:
     def _publish(self) -> None:
         found = self._findings
         keeps_loss = found.has_samples and not found.obstacle
+        is_filled = self._is_filled
+        is_allowed = keeps_loss and not self._obstacle if is_filled else keeps_loss or self._is_forced
+        is_waiting = self._needs_whole_batch or (is_filled and (self._awaits_formula or self._holds_slices))
         self._slices.verdict = LossVerdict(
-            may_cut=found.is_complete and (keeps_loss or self._is_forced) and not self._needs_whole_batch,
+            may_cut=found.is_complete and is_allowed and not is_waiting,
             keeps_loss=keeps_loss,
-            obstacle=found.obstacle,
-            least_samples=_LEAST_FOR_BATCH_NORM if found.has_batch_norm and not self._is_forced else 1,
+            obstacle=self._obstacle,
+            fills=self._loop.list_fills() if is_filled else None,
+            whole_steps=_TESTED_STEPS,
+            least_samples=LEAST_FOR_BATCH_NORM if found.has_batch_norm and not self._is_forced else 1,
         )

@@ -14,6 +14,9 @@ class Findings:
 
     Attributes:
         obstacle: why slices would change a loss; empty if nothing was found.
+        fill_obstacle: why a plain loop's slices cannot be filled, or have failed their comparison.
+        ignores_padding: whether slices with less padding than their batch have passed one.
+        older_tensors: those from before their step on which the losses of the present test depend.
         is_complete: whether the first test has ended.
         has_samples: whether a loss was seen to depend on the samples.
         new_data, divisors: see :class:`~.trace.Trace`.
@@ -26,6 +29,13 @@ class Findings:
         self.has_samples = False
         self.has_batch_norm = False
         self.has_python_data = False
+        self.has_python_data_in_loop = False
+        self.fill_obstacle = ""
+        self.has_filled = False
+        self.table = ""
+        self.ignores_padding = False
+        self.older_tensors: list[Tensor] = []
+        self._python_numbers: dict[Reference, list[float]] = {}
         self.divisors: set[tuple[float, int]] = set()
         self._views: set[View] = set()
         self.new_data: set[object] | None = None
@@ -33,6 +43,14 @@ class Findings:
     @property
     def has_several_passes(self) -> bool:
         return len(self._losses) > 1
+
+    @property
+    def has_inner_terms(self) -> bool:
+        return any(one.has_inner_terms for known in self._losses.values() for one in known.values())
+
+    @property
+    def has_masks(self) -> bool:
+        return any(one.is_masked for known in self._losses.values() for one in known.values())
 
     @property
     def has_sums(self) -> bool:
@@ -64,8 +82,23 @@ class Findings:
             return None
         self.has_samples |= bool(reductions)
         self.has_python_data |= any(term.node.metadata[MARK].is_from_python for term in reductions)
+        self.has_python_data_in_loop |= any(term.node.metadata[MARK].is_from_loop for term in reductions)
         known[formula] = Reference(terms, samples)
         return known[formula]
+
+    def note_python_numbers(self, reference: Reference, numbers: list[float]) -> None:
+        """Numbers that change from one batch to the next may follow from what the script has read of it."""
+        self.has_python_data_in_loop |= self._python_numbers.setdefault(reference, numbers) != numbers
+
+    def note_table(self) -> None:
+        """With slices, each machine would fill only a part of it."""
+        self.table = "its loop writes a value for each sample into a table"
+        self.fill_obstacle = self.fill_obstacle or self.table
+
+    def end_test(self) -> None:
+        self.is_complete = True
+        self.older_tensors = []
+        self._python_numbers = {}
 
     def compare_divisors(self, divisors: set[tuple[float, int]]) -> None:
         """Raise :class:`ObstacleError` if one has followed the size of the batch, as in ``(x / len(x)).sum()``."""

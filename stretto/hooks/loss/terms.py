@@ -38,6 +38,7 @@ class Formula:
     reduction: int | None = None
     divides_by_count: bool = False
     is_ragged: bool = field(default=False, compare=False)
+    is_in_model: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True)
@@ -50,6 +51,7 @@ class Term:
         is_ragged: whether one sample may have more items than another.
         counts: the sums over samples that it is divided by, as far as the graph tells. A mean has its items here.
         factors: all other numbers that it is multiplied by.
+        is_in_model: whether it gets only the real rows of a filled slice.
     """
 
     node: Any
@@ -59,6 +61,13 @@ class Term:
     counts: tuple[float, ...]
     factors: tuple[float, ...]
     is_penalty: bool = False
+    is_in_model: bool = False
+
+    @property
+    def may_be_masked(self) -> bool:
+        """Whether the samples of another batch may count unequally."""
+        is_plain_mean = _name(self.node) == "Mean" or _saved(self.node, "reduction") == _MEAN
+        return self.is_masked or len(self.counts) > is_plain_mean or _name(self.node).startswith("NllLoss")
 
     @property
     def is_masked(self) -> bool:
@@ -88,7 +97,9 @@ def _find_formula(node: Any) -> Formula:
         if not (all(mark.items) or mark.is_selected):
             raise ObstacleError("its loss treats samples by their position in the batch")
         is_ragged = mark.is_selected or len(set(mark.items)) > 1
-        return Formula(name, reduces=True, reduction=_saved(node, "reduction"), is_ragged=is_ragged)
+        return Formula(
+            name, reduces=True, reduction=_saved(node, "reduction"), is_ragged=is_ragged, is_in_model=mark.is_in_model
+        )
     operands = _list_operands(node)
     divides_by_count = name == "Div" and mark.has_count
     is_nonlinear = name in ("Mul", "Div", "Where") and (mark.has_statistic or (name == "Div" and any(operands[1:])))
@@ -151,9 +162,9 @@ def _read_terms(node: Any, formula: Formula, counts: tuple[float, ...], factors:
     if formula.reduces:
         size, items = _count_items(node, formula.name)
         is_mean = formula.name == "Mean" or formula.reduction == _MEAN
-        yield Term(
-            node, size, items, formula.is_ragged or items != size, (*counts, items) if is_mean else counts, factors
-        )
+        counts = (*counts, items) if is_mean else counts
+        is_ragged = formula.is_ragged or items != size
+        yield Term(node, size, items, is_ragged, counts, factors, is_in_model=formula.is_in_model)
     elif not formula.operands:
         yield Term(node, 0, 0, is_ragged=False, counts=counts, factors=factors, is_penalty=True)
     if not formula.operands:

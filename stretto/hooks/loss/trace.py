@@ -6,16 +6,17 @@ each node of the autograd graph that depends on a sample.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import cache
 from typing import Any, Final, NamedTuple
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 from torch import Tensor
 
-from ..shared.torch_internals import has_storage, name_arguments, tree_leaves
+from ..intercept import points
+from ..shared.torch_internals import find_base, has_storage, is_mutating, name_arguments, name_operation, tree_leaves
 from .labels import DISTINCT, MIXED, NONE, StorageLabels, is_mixed, label_samples, merge, uniform
 from .rules import Operation, is_elementwise, label_result
 
@@ -35,6 +36,8 @@ class Mark:
         has_statistic: whether it takes a value without a gradient that depends on the samples.
         has_count: whether its last operand is a sum over the samples, without a gradient.
         is_from_python: whether values of the batch may have come through Python, where no trace sees them.
+        is_from_loop: whether that was outside the model, so that a recording has them as constants.
+        is_in_model: whether the operation was inside the call of a module with parameters.
     """
 
     mixed_by: str = ""
@@ -43,6 +46,8 @@ class Mark:
     has_statistic: bool = False
     has_count: bool = False
     is_from_python: bool = False
+    is_from_loop: bool = False
+    is_in_model: bool = False
 
 
 class View(NamedTuple):
@@ -63,6 +68,7 @@ class _Record:
     is_from_model: bool = False
     is_selected: bool = False
     is_count: bool = False
+    is_from_loop: bool = False
     is_from_python: bool = False
 
 
@@ -80,6 +86,8 @@ class Trace:
         divisors: the multiples of the batch size that single samples were divided by, each with that size.
         views: those that were taken of tensors with a row for each sample.
         failure: the operation at which it has lost track, if any.
+        longest_table: the longest dimension of an older tensor into which the script has written values of samples.
+        observe: also gets each operation that may concern the samples, with its arguments and its result.
     """
 
     def __init__(self, new_data: set[object] | None = None) -> None:
@@ -97,13 +105,16 @@ class Trace:
         self.views: set[View] = set()
         self._has_read_batch = False  # Whether the script has a statistic of this batch in Python.
         self.failure = ""
+        self._made = WeakSet[Any]()
+        self.longest_table = 0
+        self.observe: Callable[[Operation, Any, Any], None] = lambda *_: None
 
     def add_batch(self, tensors: Iterable[tuple[Tensor, Tensor]], rows: int, indices: int) -> None:
         self._rows = rows
         self._has_read_batch = False
         self.samples = min(rows, indices, DISTINCT)
         self._fewest = min(self._fewest, self.samples)
-        dense = [(x, labels) for x, labels in tensors if _is_dense(x)]
+        dense = [(x, labels) for x, labels in tensors if is_dense(x)]
         for x, _ in dense:
             self._records.pop(x.untyped_storage(), None)  # (the collator may have run under the trace)
         for x, labels in dense:
@@ -129,13 +140,15 @@ class Trace:
         """Call it after each operation."""
         try:
             self.mark_graph()
+            if isinstance(result, Tensor) and is_dense(result) and _makes_storage(operation):
+                self._made.add(result.untyped_storage())
             if _is_arithmetic(operation) and not any(map(self._may_have_record, (*args, *kwargs.values()))):
                 return  # An optimizer makes thousands of these.
             arguments = name_arguments(operation, args, kwargs)
             inputs = [x for x in tree_leaves(list(arguments.values())) if isinstance(x, Tensor)]
-            self._follow(
-                Operation(operation.__name__.split(".")[0].strip("_"), operation, arguments, inputs, self._read), result
-            )
+            call = Operation(name_operation(operation), operation, arguments, inputs, self.read)
+            self._follow(call, result)
+            self.observe(call, args, result)
         except Exception:  # (a subclass of Tensor may raise anything, and the script must go on)
             self.failure = self.failure or str(operation)
 
@@ -152,7 +165,7 @@ class Trace:
         for x in tree_leaves(result):
             if not isinstance(x, Tensor) or not x.numel():
                 continue
-            if not _is_dense(x):
+            if not is_dense(x):
                 self.failure = self.failure or (call.name if has_samples else "")
             elif not has_samples:
                 self._follow_constant(call, x, sources)
@@ -186,8 +199,22 @@ class Trace:
         kind = (call.name, x.dim(), x.dtype)
         if is_new and x.dim() and len(x) == self._rows and (self._may_guess or kind in self.new_data):
             self.new_data.add(kind)
-            labels = label_samples(torch.arange(len(x), device="cpu") % self.samples, 0, x.dim())
-            self._write(x, labels).is_from_python = call.name == "lift_fresh"
+            self.label_rows(x)
+            record = self._find(x)
+            record.is_from_python = call.name == "lift_fresh"
+            record.is_from_loop = record.is_from_python and not points.MODULE_CALL.is_running
+
+    def label_rows(self, x: Tensor) -> None:
+        """Take each row of a tensor for a part of one sample."""
+        if not self.has_samples(x):
+            self._write(x, label_samples(torch.arange(len(x), device="cpu") % self.samples, 0, x.dim()))
+
+    def has_samples(self, x: Tensor) -> bool:
+        return self._find(x).labels is not None
+
+    def has_made(self, x: Tensor) -> bool:
+        """Return whether the making of a tensor was seen."""
+        return x.untyped_storage() in self._made
 
     def _follow_samples(self, call: Operation, x: Tensor, sources: list[_Record]) -> None:
         labels, cause = self._label(call, x)
@@ -201,11 +228,16 @@ class Trace:
             self._count_items(call) if mixed_by and not earlier else (),
             is_selected=_selects(call) or any(one.is_selected for one in sources),
             is_from_python=self._has_read_batch or any(one.is_from_python for one in sources),
+            is_from_loop=any(one.is_from_loop for one in sources),
+            is_in_model=points.MODULE_CALL.is_running,
             has_statistic=self._has_statistic(call),
             has_count=self._is_count(call.arguments.get("other")),
         )
         is_count = bool(mixed_by) and self._counts(call, is_first=not earlier)
+        if not (_makes_storage(call.operation) or self.has_made(x) or self._find(x).is_data):
+            self.longest_table = max([self.longest_table, *find_base(x).shape])
         record = self._write(x, labels)
+        record.is_from_loop = mark.is_from_loop
         record.mixed_by = record.mixed_by or mixed_by
         record.is_data = True
         record.is_from_model |= any(one.requires_grad or self._find(one).is_from_model for one in call.inputs)
@@ -217,7 +249,7 @@ class Trace:
     def _label(self, call: Operation, x: Tensor) -> tuple[Tensor, str]:
         """Return the labels of a result, and what to blame if they are mixed."""
         if any(not one.numel() for one in call.inputs) and call.name.startswith("index_"):
-            return self._read(call.inputs[0]), call.name
+            return self.read(call.inputs[0]), call.name
         labels = label_result(call, x)
         if is_elementwise(call):
             if any(isinstance(one, float) and one in self._statistics for one in call.arguments.values()):
@@ -235,10 +267,10 @@ class Trace:
     def _count_items(self, call: Operation) -> tuple[int, ...]:
         """Return nothing if an element of the input meets that of another sample before they are added up."""
         first, *others = call.inputs
-        labels = self._read(first)
+        labels = self.read(first)
         if call.name.startswith("nll_loss"):
-            labels = merge(labels, self._read(others[0]).unsqueeze(1))
-        labels = merge(labels, *(self._read(x) for x in others if x.shape == first.shape))
+            labels = merge(labels, self.read(others[0]).unsqueeze(1))
+        labels = merge(labels, *(self.read(x) for x in others if x.shape == first.shape))
         counts = labels.flatten().bincount(minlength=self._fewest + 1)
         return () if is_mixed(labels) else tuple(counts[1:].tolist())
 
@@ -268,13 +300,13 @@ class Trace:
 
     def _may_have_record(self, x: object) -> bool:
         if isinstance(x, Tensor):
-            return _is_dense(x) and x.untyped_storage() in self._records
+            return is_dense(x) and x.untyped_storage() in self._records
         return isinstance(x, (list, tuple))
 
     def _find(self, x: Tensor) -> _Record:
-        return (self._records.get(x.untyped_storage()) if _is_dense(x) else None) or _Record()
+        return (self._records.get(x.untyped_storage()) if is_dense(x) else None) or _Record()
 
-    def _read(self, x: Tensor) -> Tensor:
+    def read(self, x: Tensor) -> Tensor:
         labels = self._find(x).labels
         return uniform(NONE, x.dim()) if labels is None else labels.read(x)
 
@@ -288,13 +320,18 @@ class Trace:
         return record
 
 
-def _is_dense(x: Tensor) -> bool:
+def is_dense(x: Tensor) -> bool:
     return has_storage(x) and not x.is_nested and x.numel() > 0
 
 
 @cache
 def _is_arithmetic(operation: Any) -> bool:
     return torch.Tag.pointwise in operation.tags and torch.Tag.nondeterministic_seeded not in operation.tags
+
+
+@cache
+def _makes_storage(operation: Any) -> bool:
+    return name_operation(operation) == "lift_fresh" or not (operation.is_view or is_mutating(operation))
 
 
 def _is_view(call: Operation) -> bool:

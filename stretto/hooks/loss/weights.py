@@ -7,9 +7,10 @@ with those of the batch before: one that has followed the number of items makes 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
+from ..filling.loop import FilledBatch
 from .terms import Term
 
 _TOLERANCE: Final = 1e-6
@@ -21,6 +22,8 @@ class Weights:
 
     Attributes:
         powers: for each term, how often it is divided by that size: 1 for a mean or a penalty, 0 for a sum.
+        scales: for each term, the factor that gives it the gradient that it has in a slice that is not filled.
+        has_inner_sum: whether the model returns a term that shrinks with its slice.
         count: what all terms are divided by, up to a constant; None if there is no such number.
         follows_samples: whether all that they are divided by is in proportion to the samples.
         has_other_size: whether its size is not that of the given samples.
@@ -29,6 +32,8 @@ class Weights:
     """
 
     powers: tuple[int, ...]
+    scales: tuple[float, ...]
+    has_inner_sum: bool
     count: float | None
     follows_samples: bool
     has_other_size: bool
@@ -37,28 +42,53 @@ class Weights:
 
 
 class Reference:
-    """The terms of a tested batch, and what later ones have shown about their factors."""
+    """The terms of a tested batch, and what later ones have shown about their factors.
+
+    Attributes:
+        unchecked: why no comparison vouches for the gradients of slices, as a clause; empty if one does.
+    """
 
     def __init__(self, terms: list[Term], samples: int) -> None:
         self._terms = [_TermReference(term, samples) for term in terms]
         self.has_sums = any(len(term.counts) != 1 for term in terms if not term.is_penalty)
+        self.has_inner_terms = any(term.is_in_model for term in terms)
+        self.may_have_inner_sum = any(term.is_in_model and not (term.counts or term.factors) for term in terms)
+        self.may_have_masks = any(term.may_be_masked and not term.is_in_model for term in terms)
+        self.unchecked = "its gradients could not be checked"
+
+    def adopt(self, twin: Reference) -> None:
+        """Take what a copy has learned from filled slices about the terms that may see their size."""
+        self._terms = [new if new.may_see_slice else old for old, new in zip(self._terms, twin._terms, strict=True)]
+
+    @property
+    def is_masked(self) -> bool:
+        return any(term.is_masked for term in self._terms)
 
     @property
     def has_plain_means(self) -> bool:
         """Whether each term has been a mean to which all samples contribute equally."""
-        return not (self.has_sums or any(term.is_masked for term in self._terms))
+        return not (self.has_sums or self.is_masked)
 
-    def compare(self, terms: list[Term], samples: int, *, is_padded: bool) -> Weights:
+    def compare(
+        self, terms: list[Term], samples: int, *, is_padded: bool, filled: FilledBatch | None = None
+    ) -> Weights:
         """Return the weights of a batch. ``is_padded``: whether its loader's samples change their shape."""
         pairs = list(zip(self._terms, terms, strict=True))
-        found = [known.find_divisors(term, samples) for known, term in pairs]
+        size = samples if filled is None else round(samples / filled.fill.fraction)
+        rows = [samples if term.is_in_model or term.is_penalty else size for term in terms]
+        found = [known.find_divisors(term, count) for (known, term), count in zip(pairs, rows, strict=True)]
+        scales: list[float | None] = [1.0] * len(terms)
+        for place, (known, term) in enumerate(pairs):
+            if filled is not None and rows[place] != samples:
+                found[place], scales[place] = known.leave_out_repeats(term, found[place], samples, filled)
         pieces = list(zip(terms, found, strict=True))
         powers = tuple(term.is_penalty + sum(one.power for one in divisors) for term, divisors in pieces)
         follows_samples = all(one.follows_samples for divisors in found for one in divisors)
         divides_penalty = any(divisors for term, divisors in pieces if term.is_penalty)
         count = None if divides_penalty else _find_common_count([some for term, some in pieces if not term.is_penalty])
-        has_other_size = any(known.has_other_size(term, samples) for known, term in pairs)
+        has_other_size = any(map(_TermReference.has_other_size, self._terms, terms, rows))
         doubts = {
+            "its loss is divided by a count whose tokens cannot be found": None in scales,
             "its loss includes padding, whose length follows the slice": has_other_size and is_padded,
             "the terms of its loss are divided by different counts": count is None and not follows_samples,
             "its loss is a sum whose size does not follow its batch": has_other_size and count is None,
@@ -67,7 +97,9 @@ class Reference:
         }
         doubt = next((text for text, holds in doubts.items() if holds), "")
         factors = tuple(value for known, term in pairs for value in known.list_free_factors(term))
-        return Weights(powers, count, follows_samples, has_other_size, factors, doubt)
+        has_inner_sum = any(term.is_in_model and power != 1 for term, power in zip(terms, powers, strict=True))
+        known_scales = tuple(scale or 1.0 for scale in scales)
+        return Weights(powers, known_scales, has_inner_sum, count, follows_samples, has_other_size, factors, doubt)
 
 
 def _find_common_count(found: list[list[_Divisor]]) -> float | None:
@@ -102,6 +134,7 @@ class _TermReference:
         self._counts = term.counts
         self._factors = [_Factor(value, samples, term.items) for value in term.factors]
         self.is_masked = term.is_masked
+        self.may_see_slice = term.is_penalty or term.is_in_model
         self.has_unknown_factor = False
 
     def has_other_size(self, term: Term, samples: int) -> bool:
@@ -112,6 +145,25 @@ class _TermReference:
         """Return the factors that machines compare, and None for those that follow the slice or are not finite."""
         pairs = zip(term.factors, self._factors, strict=True)
         return [value if factor.power == 0 and math.isfinite(value) else None for value, factor in pairs]
+
+    def leave_out_repeats(
+        self, term: Term, divisors: list[_Divisor], samples: int, filled: FilledBatch
+    ) -> tuple[list[_Divisor], float | None]:
+        """Return the divisors that a term over filled rows has for the real ones, and its scale, if that is known.
+
+        Sums and means alike then count like a mean over the slice. Only a count of tokens needs a correction.
+        """
+        fill = filled.fill
+        of_samples = [_Divisor(samples, self._samples, follows_samples=True)]
+        if len(term.counts) > 1 or not all(one.follows_samples for one in divisors[len(term.counts) :]):
+            return of_samples, None
+        if not term.counts:
+            return of_samples, 1.0
+        found = filled.operations.find_share(term.counts[0]) if term.is_masked else fill.fraction
+        share = fill.fraction if found is None else found
+        own = term.counts[0] * share
+        follows_samples = _is_close(own * self._samples, divisors[0].tested * samples)
+        return [replace(divisors[0], value=own, follows_samples=follows_samples)], found and fill.fraction / found
 
     def find_divisors(self, term: Term, samples: int) -> list[_Divisor]:
         found = [(value, tested, 1) for value, tested in zip(term.counts, self._counts, strict=True)]

@@ -20,6 +20,7 @@ from ..calls.outputs import is_plain
 from ..calls.trees import leaves, map_leaves, outline
 from ..data.random_streams import describe_generators
 from ..data.rank_data import RankData
+from ..data.slice_loading import SliceIndices
 from ..intercept import points
 from ..intercept.patch import Function
 from ..shared.features import Feature
@@ -113,11 +114,12 @@ class SkippedBatches:
     def _draw_indices(self, proceed: Function, iterator: Any) -> Any:
         indices = proceed(iterator)
         loaded = self._find(iterator)
-        if loaded is None or not isinstance(indices, list) or not loaded.can_replace(len(indices)):
+        rows = indices.whole if isinstance(indices, SliceIndices) and indices.fill is not None else indices
+        if loaded is None or not isinstance(rows, list) or not loaded.can_replace(len(rows)):
             return indices
         ahead = iterator._num_workers and iterator._num_workers * iterator._prefetch_factor
         steps = self._mode.skipped_steps
-        return _Unloaded(list(indices)) if steps is None or steps > ahead else indices
+        return _Unloaded(list(rows)) if steps is None or steps > ahead else indices
 
     def _draw_batch(self, proceed: Function, iterator: Any) -> Any:
         loaded = self._find(iterator)

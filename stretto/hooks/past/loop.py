@@ -168,14 +168,15 @@ class LoopPast(Past):
                 self._verdict.fail(NO_RECORD)
 
     def _on_batch(self, current: Pass, _: object) -> None:
-        is_whole = self._mode.replays and current.divided and self._data.slices.latest is None
-        self._mode.whole_batch = self._data.slices.count_indices(current) if is_whole else None
+        slices = self._data.slices
+        is_whole = self._mode.replays and current.divided and (slices.latest is None or slices.verdict.fills)
+        self._mode.whole_batch = slices.count_rows(current) if is_whole else None
         if not current.divided or self._mode.thread is None:
             return
         if not self._is_in_lockstep:
             self._end_interval()
         elif self._data.slices.are_cut and not self._mode.replays:
-            self._recorder.add(BATCH_SIZES, self._data.slices.count_indices(current))
+            self._recorder.add(BATCH_SIZES, self._data.slices.count_rows(current))
 
     def _take_state(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
         state = proceed(*args, **kwargs)

@@ -22,6 +22,7 @@ from ..settings import Settings
 from ..shared.devices import check_not_captured
 from ..shared.evaluations import find_loss
 from ..shared.features import Feature
+from ..shared.torch_internals import count_ranks
 from ..shared.unrecorded import unrecorded
 from ..step.optimizer_calls import ParameterSet
 from ..step.values import EpochProgress
@@ -252,8 +253,19 @@ class Rank:
             self.micro_batches.extend()
             self.side_effects.after_micro_batch(may_go_on=True)
             if self._controller.after_backward() and self.gradients.has_gradients:
-                _ = self.backward.loss  # Wait for the device, whose time belongs to the step.
-                self.gradients.complete()
+                self._complete_pass()
+
+    def _complete_pass(self) -> None:
+        """All-reduce. A loop with filled slices then has the loss of the whole batch, so all machines decide alike."""
+        slices = self._data.slices
+        own = self.backward.loss  # That waits for the device, whose time belongs to the step.
+        if own is None or not slices.are_cut or slices.verdict.fills is None or self._controller.orders.has_whole_steps:
+            self.gradients.complete()
+            return
+        scale = self._controller.work.loss_scale(slices.latest)
+        loss = self.gradients.complete(own * scale if scale else 0.0)
+        if self._controller.all_reduce.is_needed and count_ranks() == 1 and slices.verdict.keeps_loss:
+            self.backward.replace_loss(float(loss))
 
     # optimizer.step()
 

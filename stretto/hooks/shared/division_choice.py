@@ -25,12 +25,13 @@ def choose(wanted: str, recipe: Recipe, machines: int) -> Choice:
     if recipe.checkpoint == "divided":
         return Choice(EPOCHS, because(Cause.DIVIDED_CHECKPOINT))
     has_slices = recipe.can_slice and recipe.slices > 1
-    if has_slices and recipe.is_mean and not has_one_for_each:
+    if has_slices and recipe.is_mean and not (has_one_for_each or recipe.loss_obstacle):
         return Choice(SLICES, because(Cause.SEPARABLE_LOSS))
     if has_one_for_each or recipe.micro_batches > 1:
         cause = Cause.HAS_PROMPTS if recipe.generates else Cause.ACCUMULATES
         return Choice(BATCHES, because(cause, recipe.framework or "the script", recipe.micro_batches))
-    whole_steps = EPOCHS if recipe.turn_obstacle else TURNS
+    # A loop that only lacks filled slices keeps its model. Without turns, one machine trains it.
+    whole_steps = EPOCHS if recipe.turn_obstacle and not (has_slices and recipe.is_mean) else TURNS
     if recipe.loss_obstacle:
         return Choice(whole_steps, because(Cause.INSEPARABLE_LOSS, recipe.loss_obstacle))
     return Choice(whole_steps, because(Cause.UNKNOWN_LOSS if has_slices else Cause.NO_SLICES))

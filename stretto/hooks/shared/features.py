@@ -4,11 +4,13 @@ from enum import Enum
 
 
 class Feature(Enum):
-    """A feature, whose value says where its code is. A division chooses among the first three."""
+    """A feature, whose value says where its code is. A division chooses among the first four."""
 
     TAKEOVER = "takeover/"
     MICRO_BATCHES = "accumulation/"
     LOSS_WEIGHTS = "loss/"
+    FILLING = "filling/"
+    RECORDING = "calls/recording.py"
     TURN_TAKING = "turns/"
     REPLAY = "past/"
     RANK = "script/rank.py"

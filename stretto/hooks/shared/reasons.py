@@ -77,6 +77,15 @@ class Reason(Message):
     cause: Cause
     details: tuple[str | int | float, ...] = ()
 
+    @property
+    def is_doubt(self) -> bool:
+        """Whether the model may be that of the script alone all the same."""
+        return self.cause is Cause.INEXACT_SLICES
+
+    def replaces(self, earlier: Reason | None) -> bool:
+        """Return whether a run tells this deviation. It tells the first one, unless that was only a doubt."""
+        return earlier is None or (earlier.is_doubt and not self.is_doubt)
+
 
 def because(cause: Cause, *details: str | int | float) -> Reason:
     return Reason(cause, details)

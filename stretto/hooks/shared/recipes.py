@@ -27,8 +27,9 @@ class Recipe(Message):
         slices: into how many slices a micro-batch can be cut.
         can_slice: false if the model itself cuts each micro-batch into a fixed number of pieces.
         is_mean: whether the loss adds up over independent samples or tokens, so that slices keep it.
+        is_filled: whether the loop gets its slices at the size of their batches.
         is_known: whether the framework vouches for that and counts the tokens, so that the loss needs no test.
-        loss_obstacle: what the test has found against slices, as a clause.
+        loss_obstacle: what the test has found against slices, as a clause. The loss may be a mean all the same.
         turn_obstacle: why the machines cannot take turns, as a clause; empty if they can.
         generates: whether a micro-batch is a prompt, whose completions the model samples.
         steps: the length of the whole training on one machine; 0 if that is not known.
@@ -45,6 +46,7 @@ class Recipe(Message):
     can_slice: bool = True
     ranks: int = 1
     is_mean: bool = False
+    is_filled: bool = False
     is_known: bool = False
     loss_obstacle: str = ""
     turn_obstacle: str = NO_LOADER

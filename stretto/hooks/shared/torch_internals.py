@@ -62,10 +62,10 @@ def has_parameters(module: nn.Module) -> bool:
 
 def count_hooked(module: nn.Module) -> int:
     """Return for how many of its ``modules()`` :func:`has_hooks` holds."""
-    return sum(map(has_hooks, _walk_modules(module)))
+    return sum(map(has_hooks, walk_modules(module)))
 
 
-def _walk_modules(module: nn.Module) -> Iterator[nn.Module]:
+def walk_modules(module: nn.Module) -> Iterator[nn.Module]:
     """Like ``modules()``, which takes longer since it builds names and nests generators."""
     found = [module]
     seen = {id(module)}
@@ -92,6 +92,8 @@ def own_children(module: nn.Module) -> Mapping[str, nn.Module | None]:
     return module._modules
 
 
+BUFFERS: Final = "_buffers"
+"""The attribute that :func:`own_buffers` returns."""
 LAST_RATES = "_last_lr"
 """The attribute in which a scheduler keeps the rates that it has set. ``get_last_lr()`` may raise without it."""
 
@@ -220,3 +222,37 @@ def has_compiled_functions() -> bool:
     """Return whether this process has called ``torch.compile``."""
     backends = getattr(sys.modules.get("torch._dynamo.eval_frame"), "cached_backends", {})
     return any(map(callable, backends.values()))
+
+
+def has_saving_hooks() -> bool:
+    """Return whether this is inside a region of activation checkpointing or offloading."""
+    try:
+        with torch.autograd.graph.disable_saved_tensors_hooks(""):
+            return False
+    except RuntimeError:
+        return True
+
+
+def is_in_backward() -> bool:
+    """Return whether this thread computes for ``backward()`` or ``autograd.grad()``."""
+    return bool(torch._C._current_graph_task_id() != -1)
+
+
+def is_in_custom_function() -> bool:
+    """Return whether this is inside the ``forward()`` of a ``Function``, such as a reentrant checkpoint."""
+    return not (torch._C._is_fwd_grad_enabled() or torch.is_inference_mode_enabled())
+
+
+def name_operation(operation: Any) -> str:
+    """Return the name of an ATen operation, without its overload and without underscores at its ends."""
+    return str(operation.__name__.split(".")[0].strip("_"))
+
+
+def is_mutating(operation: Any) -> bool:
+    """Return whether an ATen operation returns an argument that it has written."""
+    return any(one.alias_info is not None and one.alias_info.is_write for one in operation._schema.returns)
+
+
+def find_base(x: Tensor) -> Tensor:
+    """Return the tensor of which this is a view, or else itself."""
+    return x if x._base is None else x._base

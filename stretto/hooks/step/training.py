@@ -97,7 +97,8 @@ class ScriptTraining:
         self.is_run_by_trainer = is_run_by_trainer
 
     def note_deviation(self, reason: Reason) -> None:
-        self._deviation = self._deviation or reason
+        if reason.replaces(self._deviation):
+            self._deviation = reason
         if reason.cause is Cause.LACKS_STATE:
             self._lack_of_state = self._lack_of_state or reason
 

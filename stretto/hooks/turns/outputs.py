@@ -16,8 +16,8 @@ from ..calls.call import Call
 from ..calls.trees import list_tensors, outline
 from ..data.random_streams import RandomStreams
 from ..intercept import points
+from ..shared.generator_states import GeneratorStates
 from ..shared.torch_internals import NormBase
-from .generators import GeneratorStates
 from .kept import Kept
 from .memory import ModelMemory
 
@@ -85,7 +85,11 @@ class TurnOutputs:
         samples = _sample_inputs(call)
         with self.memory.watching(module, call):
             outputs = call.make()
-        result = _Result(samples, Kept(outputs, is_known_to_write=self._script_writes), GeneratorStates(self._streams))
+        result = _Result(
+            samples,
+            Kept(outputs, is_known_to_write=self._script_writes),
+            GeneratorStates(without_cpu=self._streams.keeps_orders),
+        )
         _watch_graph(outputs, ref(result))
         self._returned.update({id(x): x for x in list_tensors(outputs) if x.grad_fn is not None})
         self._results.setdefault(key, []).append(result)

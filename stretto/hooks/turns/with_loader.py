@@ -20,12 +20,12 @@ from ..intercept import points
 from ..intercept.patch import Function
 from ..shared.errors import UsageError
 from ..shared.features import Feature
+from ..shared.generator_states import GeneratorStates
 from ..shared.recipes import NO_LOADER
 from ..shared.shortcuts import TURN_TAKING
 from ..shared.torch_internals import has_parameters, is_transforming
 from ..shared.unrecorded import unrecorded
 from .batches import TurnIterator
-from .generators import GeneratorStates
 from .gradients import TurnGradients
 from .outputs import TurnOutputs, keeping_statistics
 from .rhythm import Rhythm
@@ -134,7 +134,7 @@ class TurnsWithLoader:
             return
         self._outputs.on_batch()
         if self._before_repeating is None:
-            self._generators.append(GeneratorStates(self._data.streams))
+            self._generators.append(GeneratorStates(without_cpu=self._data.streams.keeps_orders))
         elif self._batches < len(self._generators):
             self._generators[self._batches].restore()
         self._batches += 1
@@ -152,7 +152,7 @@ class TurnsWithLoader:
         self._step = step
         self._batches = 0
         if self._controller.work.is_idle and self._generators:
-            self._before_repeating = GeneratorStates(self._data.streams)
+            self._before_repeating = GeneratorStates(without_cpu=self._data.streams.keeps_orders)
             self._outputs.begin_idle_step()
         else:
             self._forget_last_turn()

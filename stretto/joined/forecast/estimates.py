@@ -137,9 +137,9 @@ def _leave_to_one_machine(profile: ScriptProfile, shared: RunEstimate) -> RunEst
 
 
 def _judge_model(profile: ScriptProfile, division: str, bits: int | None) -> _Model:
-    if bits is None or profile.deviation:
+    if bits is None or (profile.deviation and not profile.deviation.is_doubt):
         return "differs"
-    if dataclasses.replace(profile.last.data, division=division).slices_unknown_loss:
+    if profile.deviation or dataclasses.replace(profile.last.data, division=division).slices_unknown_loss:
         return "may differ"
     if profile.has_batch_norm and profile.division_named(division).shrinks_batches:
         return "may differ"

@@ -50,6 +50,11 @@ class BackwardPasses:
         """The loss of the latest backward pass. Reading it waits for the device, as each sync point does anyway."""
         return None if self._loss is None or self._loss.is_meta else float(local_part(self._loss))
 
+    def replace_loss(self, value: float) -> None:
+        """Write into the script's own tensor."""
+        if self._loss is not None:
+            self._loss.data.fill_(value)
+
     def count_step(self) -> None:
         self._steps[self._since_step] += 1
         self.latest_passes = self._since_step

@@ -80,7 +80,7 @@ class GradientExchange:
         self._read_seconds = 0.0
         self._lap_begun = clock.now()
         self._withheld: list[tuple[Tensor, Tensor | None]] = []
-        self.compute_whole_batch: Callable[[], bool] = lambda: False
+        self.compute_whole_batch: Callable[[], float | None] = lambda: None
 
     @property
     def has_gradients(self) -> bool:
@@ -227,7 +227,8 @@ class GradientExchange:
                 return answer.loss if answer.is_reduced else loss * contribution.mean_factor
             if compute is not None:
                 loss = loss + compute(answer.recompute)
-            elif self.compute_whole_batch():
+            elif (whole_loss := self.compute_whole_batch()) is not None:
+                loss = whole_loss
                 controller.work.take_whole_batch()
 
     def _all_reduce(self, contribution: Contribution, loss: float, inputs: tuple[float, ...]) -> Proceed:

@@ -202,11 +202,12 @@ class Leader:
         value = self._ask_together(Question(topic=topic, global_step=step, value=str(own), is_kept=True)).value
         return None if value is None else int(value)
 
-    def gather(self, place: str, own: str) -> dict[int, tuple[str, ...]]:
+    def gather(self, place: str, own: str, *, is_in_step: bool = False) -> dict[int, tuple[str, ...]]:
         """Return the text of each rank, by machine, of the active scripts at this place. All ranks must call it."""
         if self.is_leaving:
             return {}
-        return self._ask_together(replace(self._make_question(place, is_kept=False), parts=(own,))).parts
+        question = replace(self._make_question(place, is_kept=False), parts=(own,))
+        return self._ask_together(replace(question, is_patient=False) if is_in_step else question).parts
 
     def delegate(self, task: str, perform: Callable[[], Any]) -> Any:
         """Let only the leader perform this, or its successor if it is lost meanwhile. One rank calls it.

@@ -1,6 +1,6 @@
 """Slices: each machine computes some samples of each batch. ``hooks/loss`` tests whether that keeps the loss.
 
-The script takes a slice for a whole batch, so its loss is a mean over the slice. The gradient of the batch is the mean
+Filled or not, a slice gives the script the gradient of a mean over that slice. The gradient of the batch is the mean
 of the slices' gradients, weighted by their sizes. A slice gets that weight from two factors: the *loss scale*, by which
 Stretto multiplies the loss before ``backward()``, and the *weight*, by which it multiplies the resulting gradient.
 The all-reduce then computes::
@@ -40,7 +40,7 @@ class SliceDivision:
     """The division that cuts each batch among the machines."""
 
     name = SLICES
-    features = frozenset({Feature.LOSS_WEIGHTS, Feature.TAKEOVER})
+    features = frozenset({Feature.LOSS_WEIGHTS, Feature.FILLING, Feature.TAKEOVER})
     is_in_lockstep = True
     has_whole_steps = False
 

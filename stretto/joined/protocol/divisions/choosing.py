@@ -26,7 +26,7 @@ def settle_division(config: RunConfig, participants: Sequence[Participant]) -> C
     wanted = config.division or config.options.divide
     first = participants[0]
     choices = [choose(wanted, one.report.data.recipe, config.machines) for one in participants]
-    choice = next((choice for choice in choices if choice.division == EPOCHS), choices[0])
+    choice = min(choices, key=lambda choice: (choice.division != EPOCHS, choice.division != TURNS))
     if choice.division == EPOCHS:
         return choice
     recipe = first.report.data.recipe
@@ -47,7 +47,7 @@ def settle_division(config: RunConfig, participants: Sequence[Participant]) -> C
     if wanted == "auto" and (cause := _find_obstacle(participants, config.machines)):
         return Choice(EPOCHS, because(cause))
     if choice.division == TURNS:
-        if recipe.turn_obstacle and not config.division:
+        if recipe.turn_obstacle and wanted == TURNS and not config.division:
             raise UsageError(f"the machines cannot take turns, since {recipe.turn_obstacle}; leave --divide turns out")
     elif recipe.micro_batches * recipe.slices < 2 and not config.division:
         raise UsageError(

@@ -21,6 +21,7 @@ from stretto.joined.protocol.sync.step_costs import StepCosts
 
 def can_share_steps(config: RunConfig, data: DataState) -> bool:
     has_slices = data.division == SLICES and SLICING not in config.disabled_shortcuts
+    has_slices &= not (data.recipe.loss_obstacle and config.may_train_alone)  # A later test has failed.
     return data.division != TURNS and (data.recipe.micro_batches > 1 or has_slices)
 
 

@@ -70,7 +70,7 @@ class MachineCount:
         self._active = active
         self._step = active[0].global_step
         self._data = active[0].report.data
-        self._can_share = can_share_steps(config, self._data)
+        self._can_share = all(can_share_steps(config, one.report.data) for one in active)
         self._turns = TurnChoice(config, statuses, active)
 
     def review(self, state: RunState) -> RunState:

@@ -28,7 +28,8 @@ def describe_start(plan: Plan, config: RunConfig, weights: int) -> Iterator[Deta
     factor = describe_factor(config, makes_fewer_steps=makes_fewer_steps, max_shortening=first.data.max_shortening)
     model = ""
     if (deviation := find_first_deviation(plan, config)) is not None:
-        model = f", but the model will not be that of one machine: {explain(deviation)}"
+        verb = "may" if deviation.is_doubt else "will"
+        model = f", but the model {verb} not be that of one machine: {explain(deviation)}"
     elif division.allows_all_reduce:
         model = f" and {summarize_sync_mode(plan.state, config)}"
     yield _join("; ", _join(". ", f"{machines} {words.work}{model}", words.caveat), factor)

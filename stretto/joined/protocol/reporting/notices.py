@@ -204,7 +204,8 @@ class Notices:
 
     def _name_deviation(self, reason: Reason | None) -> None:
         if reason is not None:
-            self._say_once(f"the model will not be that of one machine: {explain(reason)}", key=reason.cause)
+            verb = "may" if reason.is_doubt else "will"
+            self._say_once(f"the model {verb} not be that of one machine: {explain(reason)}", key=reason.cause)
 
     def on_dismissal(self, machine: int, reason: Reason) -> None:
         self._say_once(f"machine {self._name(machine)} is left out, since {explain(reason)}")

@@ -64,8 +64,8 @@ def judge_model(state: RunState, config: RunConfig) -> Fidelity:
     own = state.all_reduce
     if own.local_steps or not sync_mode_of(config, state).is_synchronous:
         return "local steps"
-    if find_deviation(state):
-        return "deviation"
+    if deviation := find_deviation(state):
+        return "unchecked" if deviation.is_doubt else "deviation"
     if own.slices_unknown_loss:
         return "unchecked"
     return "rounded" if own.rounded_steps else "exact"
@@ -74,7 +74,8 @@ def judge_model(state: RunState, config: RunConfig) -> Fidelity:
 def find_deviation(state: RunState) -> Reason | None:
     if (first := state.sharing.turns_since) is not None and first <= max(state.global_step, state.all_reduce.step):
         return because(Cause.TOOK_TURNS, first)
-    return state.all_reduce.deviation or (because(Cause.LOST_UPDATES) if state.sharing.missed else None)
+    lost = because(Cause.LOST_UPDATES)
+    return lost if state.sharing.missed and lost.replaces(state.all_reduce.deviation) else state.all_reduce.deviation
 
 
 def describe_model(state: RunState, config: RunConfig) -> str:
@@ -96,9 +97,10 @@ def describe_model(state: RunState, config: RunConfig) -> str:
     elif state.use.trainer is not None and not counts:
         how = "exact gradients in any steps that they shared"
     if deviation := find_deviation(state):
-        degree = "not" if deviation.cause in (*_GRAVE, Cause.TOOK_TURNS) else "not quite"
+        degree = "is not" if deviation.cause in (*_GRAVE, Cause.TOOK_TURNS) else "is not quite"
+        degree = "may not be" if deviation.is_doubt else degree
         reasons = "; also, ".join(explain(x) for x in dict.fromkeys((deviation, own.deviation)) if x is not None)
-        return f"they all-reduced their {how}, but the model is {degree} that of one machine: {reasons}"
+        return f"they all-reduced their {how}, but the model {degree} that of one machine: {reasons}"
     offer = _offer_exact(state) if counts else _offer_rounding(state)
     if own.slices_unknown_loss:
         return (

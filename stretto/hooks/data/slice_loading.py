@@ -1,6 +1,7 @@
-"""A collator that drops unreadable samples may be left with none of a slice, though never of a whole batch.
+"""Loads a slice, and fills it if the loop is to see batches of its own size. That happens in the data worker.
 
-The script then gets the whole batch, which does not count. That is decided in the data worker.
+A collator may drop unreadable samples. If a slice cannot be filled for that reason, the script gets the whole batch,
+which counts for all machines. If a short slice has no sample left, it gets the whole batch too, which does not count.
 """
 
 from __future__ import annotations
@@ -10,14 +11,19 @@ from contextlib import suppress
 from copy import copy
 from typing import Any, NamedTuple
 
-from .lazy_batches import OwnIndices
+from torch.utils.data import DataLoader
+
+from .checks.probes import has_position
+from .lazy_batches import OwnIndices, can_defer
 
 
 class SliceIndices(OwnIndices):
-    """The indices of a slice, with those of its ``whole`` batch, and the ``key`` under which it was cut."""
+    """The indices of a slice, which was cut under this ``key``. ``own`` and ``whole`` have the type of the sampler."""
 
-    whole: list[Any]
+    own: Any
+    whole: Any
     key: int
+    fill: Callable[[Any], Any] | None = None
 
 
 class Substitute(NamedTuple):
@@ -27,10 +33,23 @@ class Substitute(NamedTuple):
     key: int
 
 
+class FilledSlice(NamedTuple):
+    """The slice with this key, at the size of its batch."""
+
+    batch: Any
+    key: int
+
+
 def fetch(original: Callable[[Any, Any], Any], fetcher: Any, indices: Any) -> Any:
     """Load and collate a batch, in place of the method of PyTorch's fetcher."""
     if not isinstance(indices, SliceIndices):
         return original(fetcher, indices)
+
+    if indices.fill is not None:
+        with suppress(Exception):  # (the whole batch raises it again, unless the slice was the cause)
+            if (filled := indices.fill(original(fetcher, indices.own))) is not None:
+                return FilledSlice(filled, indices.key)
+        return Substitute(original(fetcher, indices.whole), indices.key)
 
     def collate(samples: Any) -> Any:
         if not (isinstance(samples, list) and all(map(_may_be_dropped, samples))):
@@ -57,3 +76,13 @@ def _may_be_dropped(sample: Any) -> bool:
 
 def _is_blank(batch: Any) -> bool:
     return all(part is None or 0 in getattr(part, "shape", ()) for part in _list_parts(batch))
+
+
+def can_load_again(loader: DataLoader[Any] | None) -> bool:
+    """Return whether ``load_batch()`` gives the loader's own batches, and uses nothing up."""
+    return (
+        loader is not None
+        and loader.batch_sampler is not None
+        and can_defer(loader)
+        and not has_position(loader.dataset)
+    )

@@ -1,23 +1,29 @@
-"""Lets an idle step draw the random numbers of the last turn, so that its noise or its mixup fits the kept outputs."""
+"""Keeps the states of the global generators, so that the same random numbers can be drawn again."""
 
 from __future__ import annotations
 
 import random
+from typing import Any
 
 import torch
 
-from ..data.random_streams import RandomStreams, list_generator_owners
-from ..shared.optional_numpy import HAS_NUMPY, np
+from .devices import accelerator_in_use
+from .optional_numpy import HAS_NUMPY, np
+
+
+def list_generator_owners() -> list[Any]:
+    """Return the modules of PyTorch whose ``get_rng_state()`` matters to this process."""
+    kind = accelerator_in_use()
+    return [torch, torch.get_device_module(kind)] if kind else [torch]
 
 
 class GeneratorStates:
-    """The states of the global generators at one moment."""
+    """The states of the global generators at one moment. ``without_cpu``: while only loaders draw from that one."""
 
-    def __init__(self, streams: RandomStreams) -> None:
+    def __init__(self, *, without_cpu: bool = False) -> None:
         self._python = random.getstate()
         self._numpy = np.random.get_state() if HAS_NUMPY else None
-        # While the loaders shuffle with the CPU's generator, the steps draw nothing from it.
-        owners = list_generator_owners()[streams.keeps_orders :]
+        owners = list_generator_owners()[without_cpu:]
         self._torch = [(owner, owner.get_rng_state()) for owner in owners]
 
     def restore(self) -> None:

@@ -1,0 +1,48 @@
+"""Makes backward passes beside those of the script, whose gradients stay as they are."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ..intercept import points
+
+
+def find_leaves(loss: Tensor) -> list[Tensor]:
+    """Return the tensors that get a gradient, but not those inside a reentrant checkpoint."""
+    seen: dict[Any, None] = {}
+    waiting: list[Any] = [loss.grad_fn]
+    while waiting:
+        if (node := waiting.pop()) is not None and node not in seen:
+            seen[node] = None
+            waiting += [parent for parent, _ in node.next_functions]
+    return [node.variable for node in seen if type(node).__name__ == "AccumulateGrad"]
+
+
+@contextmanager
+def gradients_aside(parameters: Iterable[Tensor]) -> Iterator[dict[Tensor, Tensor | None]]:
+    """Inside, the parameters have no gradients. Those wait on the host, in a dict from which they return."""
+    kept: dict[Tensor, Tensor | None] = {}
+    try:
+        for p in dict.fromkeys(parameters):
+            kept[p] = p.grad if p.grad is None or _is_in_bucket(p.grad) else p.grad.cpu()
+            p.grad = None
+        yield kept
+    finally:
+        for p, gradient in kept.items():
+            p.grad = None
+            p.grad = None if gradient is None else gradient.to(p.device)
+
+
+def _is_in_bucket(gradient: Tensor) -> bool:
+    return not gradient.is_sparse and gradient.untyped_storage().nbytes() > gradient.nbytes
+
+
+def differentiate(loss: Tensor, scale: float) -> None:
+    """``autograd.grad()`` would fail with reentrant checkpointing, and would leave out some hooks."""
+    with torch.enable_grad():
+        points.BACKWARD.run(loss * scale)

@@ -1,0 +1,64 @@
+"""The attributes of a module and of its layers at one moment, so that a call can be repeated as it was made."""
+
+from __future__ import annotations
+
+import copy
+from collections import OrderedDict, deque
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+from torch import Tensor, nn
+
+from ..shared.torch_internals import BUFFERS, walk_modules
+
+_SMALL: Final = 1 << 18
+_OF_PYTORCH: Final = frozenset(vars(nn.Module())) - {"training", BUFFERS}
+
+
+class ModuleState:
+    """The attributes of all layers, such as ``training``, or a ``width`` that the loop sets.
+
+    If it ``is_deep``, it also has copies of their lists, their dicts, and their small tensors and buffers.
+    """
+
+    def __init__(self, module: nn.Module, *, is_deep: bool = False) -> None:
+        self._copy = _copy_attributes if is_deep else dict.copy
+        self._layers = [(layer, self._copy(vars(layer))) for layer in walk_modules(module)]
+
+    def apply(self) -> None:
+        for layer, attributes in self._layers:
+            vars(layer).update(self._copy(attributes))
+
+
+@contextmanager
+def keeping_attributes(modules: Iterable[nn.Module]) -> Iterator[None]:
+    """Afterward, the modules have the same objects as before. A deep state that is applied inside protects those."""
+    kept = [(vars(layer), vars(layer).copy()) for module in modules for layer in walk_modules(module)]
+    try:
+        yield
+    finally:
+        for attributes, before in kept:
+            attributes.update(before)
+            for name in attributes.keys() - before:
+                del attributes[name]
+
+
+def is_copied(value: object) -> bool:
+    """Return whether a deep state has a copy of this attribute or buffer, or needs none."""
+    if isinstance(value, Tensor):
+        return type(value) is Tensor and value.numel() <= _SMALL and not value.requires_grad
+    return type(value) in (list, dict, OrderedDict, deque, tuple, int, float)
+
+
+def _copy_attributes(attributes: dict[str, Any]) -> dict[str, Any]:
+    copied = {name: _copy_value(value) for name, value in attributes.items() if name not in _OF_PYTORCH}
+    if isinstance(buffers := copied.get(BUFFERS), dict):
+        buffers.update({name: _copy_value(x) for name, x in buffers.items()})
+    return copied
+
+
+def _copy_value(value: Any) -> Any:
+    if not is_copied(value):
+        return value
+    return value.clone() if isinstance(value, Tensor) else copy.copy(value)

@@ -1,0 +1,142 @@
+"""Records the calls that a loop makes between drawing a batch and its backward passes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import count
+from threading import get_ident
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+from torch.utils.weak import WeakIdKeyDictionary
+
+from ..intercept import points
+from ..intercept.patch import Function
+from ..shared.features import Feature
+from ..shared.generator_states import GeneratorStates
+from ..shared.torch_internals import count_writes, remove_function_mode, without_modes
+from ..shared.unrecorded import unrecorded
+from .call import Call
+from .effects import find_changes, read_effects
+from .forward_pass import ForwardPass, RepeatError, Statement, Variable
+from .module_state import ModuleState, is_copied
+from .tape import RecordedCall
+from .trees import list_tensors
+
+_MOST_STATEMENTS: Final = 5000
+_READS: Final = frozenset({"item", "__float__", "__int__", "tolist", "numpy", "__array__"})
+
+
+class Recording(TorchFunctionMode):
+    """The calls of this thread, from its creation until :meth:`close`. It keeps none of their results alive.
+
+    Attributes:
+        is_paused: whether the calls are those of a backward pass, an optimizer or Stretto.
+    """
+
+    def __init__(self, batch: Sequence[Tensor]) -> None:
+        super().__init__()
+        self._shapes = [() if x.is_nested else tuple(x.shape) for x in batch]
+        self._numbers: Any = WeakIdKeyDictionary()
+        self._counter = count()
+        self._number(batch)
+        self._counts: dict[float, int] = {}  # The variables of the sums that the script has in Python.
+        self._statements: list[Statement] = []
+        self._has_read = False
+        self._thread: int | None = get_ident()  # None inside a recorded call, and at the end.
+        self.is_paused = False
+        points.MODULE_CALL.set(Feature.RECORDING, self._on_module)
+        self.__enter__()  # type: ignore[no-untyped-call]
+
+    @property
+    def _is_listening(self) -> bool:
+        return self._thread == get_ident() and not self.is_paused and len(self._statements) < _MOST_STATEMENTS
+
+    def _on_module(self, proceed: Function, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+        if not self._is_listening:
+            return proceed(module, *args, **kwargs)
+        return self._record(Call(proceed, args, kwargs, module))
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if not self._is_listening or getattr(func, "__name__", "") == "backward":
+            return func(*args, **(kwargs or {}))
+        return self._record(Call(func, args, kwargs or {}))
+
+    def _record(self, call: Call) -> Any:
+        self._thread = None
+        try:
+            with without_modes(), unrecorded:
+                statement = self._describe(call)
+                before = read_effects(call, is_ignored=_is_harmless)
+                writes = [(x, count_writes(x)) for x in call.other_tensors if call.module is not None]
+            result = call.make()
+            if statement is not None:
+                with without_modes(), unrecorded:
+                    changes = find_changes(before, read_effects(call, is_ignored=_is_harmless))
+                    statement.side_effect = next((name for name, owner in changes if owner), statement.side_effect)
+                    statement.targets += [self._numbers.get(x, -1) for x, old in writes if count_writes(x) != old]
+                    self._add(statement, call, result)
+            return result
+        finally:
+            self._thread = get_ident()
+
+    def _describe(self, call: Call) -> Statement | None:
+        try:
+            recorded = RecordedCall(call, self._find_variable)
+        except Exception:  # (a container of the script may refuse to be copied)
+            return None
+        changed = call.leaves[0] if call.name in ("register_hook", "__set__") else call.target
+        return Statement(
+            recorded,
+            targets=[self._numbers.get(changed, -1)] if isinstance(changed, Tensor) else [],
+            generators=GeneratorStates(),
+            state=None if call.module is None else ModuleState(call.module, is_deep=True),
+            follows_read=self._has_read,
+            side_effect="a generator" if any(isinstance(x, torch.Generator) for x in call.leaves) else "",
+        )
+
+    def _add(self, statement: Statement, call: Call, result: Any) -> None:
+        if call.name in _READS and call.module is None and call.leaves[0] in self._numbers:
+            self._has_read = True
+            if isinstance(result, (int, float)) and self._shapes and result > max(self._shapes[0][:1], default=1):
+                self._counts[result] = self._numbers[call.leaves[0]]
+        statement.outputs = self._number(list_tensors(result))
+        if statement.outputs or statement.targets:
+            self._statements.append(statement)
+
+    def _number(self, tensors: Sequence[Tensor]) -> list[int]:
+        numbers = [next(self._counter) for _ in tensors]
+        for x, number in zip(tensors, numbers, strict=True):
+            self._numbers[x] = number
+        return numbers
+
+    def _find_variable(self, x: Any) -> Any:
+        if type(x) in (int, float) and x in self._counts:
+            return Variable(self._counts[x], kind=type(x))
+        is_known = isinstance(x, Tensor) and x in self._numbers
+        return Variable(self._numbers[x], requires_grad=x.requires_grad) if is_known else x
+
+    def find_pass(self, loss: Tensor) -> ForwardPass:
+        """Return the calls that have led to this loss.
+
+        Raises:
+            RepeatError: they are not all known, or repeating them would do harm.
+        """
+        if not isinstance(variable := self._find_variable(loss), Variable):
+            raise RepeatError("the calls that lead to its loss cannot be recorded")
+        return ForwardPass(self._shapes, self._statements, variable)
+
+    def close(self) -> None:
+        for statement in self._statements:
+            statement.state = None  # It would keep a deleted model alive.
+        self._thread = None
+        self._statements = []
+        remove_function_mode(self)
+        points.MODULE_CALL.set(Feature.RECORDING, None)
+
+
+def _is_harmless(value: object) -> bool:
+    """A repeated call changes only copies, or replaces an activation that the model keeps."""
+    return is_copied(value) or getattr(value, "grad_fn", None) is not None

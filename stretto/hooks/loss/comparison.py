@@ -1,0 +1,210 @@
+"""Compares the combined gradient of two slices with that of their whole batch.
+
+The script has just trained that batch whole, so its model is safe whatever the result. Its recorded calls must first
+reproduce its loss. They are then repeated on the batch and on each slice, with the filling and the weights of a real
+step, but with constant noise, and with the running statistics in batch norm.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any, Final, TypeAlias
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from ..calls.forward_pass import ForwardPass, RepeatError, Statement
+from ..calls.gradients import differentiate, find_leaves, gradients_aside
+from ..calls.trees import list_tensors, map_leaves
+from ..filling.layouts import Layout, fill_up
+from ..filling.loop import Filling
+from ..filling.rows import Fill
+from ..intercept.tensors import enter_dispatch_mode
+from ..shared.torch_internals import NormBase, count_hooked, has_process_group, without_dispatch_modes
+from .constant_noise import ConstantNoise, CopiedGenerators
+from .trial_slices import TrialSlices
+
+Weigh: TypeAlias = Callable[[Tensor, Fill, ExitStack], float]
+"""Prepares the backward pass of a slice's loss, and returns its weight."""
+_Sketches: TypeAlias = dict[Tensor, Tensor]
+
+_SCALES: Final = (2.0**14, 1.0)
+"""The first one shows a hook that clips only rare gradients. Float16 may need the second."""
+_SKETCH: Final = 509
+# The relative errors that rounding explains. A GPU may compute float32 with ten bits.
+_ON_CPU: Final = 2e-3
+_ON_DEVICE: Final = 1e-2
+_IN_HALF_PRECISION: Final = 5e-2
+
+
+class MismatchError(Exception):
+    """Slices do not give the gradient of their batch. The message is a clause that says how."""
+
+
+class GradientComparison:
+    """The comparisons for one ``loss`` of the script, after its backward pass. ``devices`` are those of its batch."""
+
+    def __init__(self, forward: ForwardPass, loss: Tensor, devices: list[torch.device], filling: Filling) -> None:
+        self._forward = forward
+        self._loss = loss
+        self._devices = devices
+        self._filling = filling
+        self._noise = ConstantNoise()
+        held = [p for module in forward.modules for p in nn.Module.parameters(module)]
+        self._parameters = [*dict.fromkeys(p for p in (*held, *forward.older_tensors) if p.requires_grad and p.is_leaf)]
+
+    @contextmanager
+    def prepared(self, batch: Any) -> Iterator[None]:
+        """Surround :meth:`compare` with it.
+
+        Raises:
+            RepeatError: the calls must not be repeated, or do not give the script's loss for its ``batch``.
+        """
+        self._refuse_harm()
+        with ExitStack() as stack:
+            stack.enter_context(without_dispatch_modes())
+            stack.enter_context(gradients_aside([*self._parameters, *find_leaves(self._loss)]))
+            enter_dispatch_mode(CopiedGenerators(), stack)  # type: ignore[no-untyped-call]
+            with self._forward.isolated(), self._filling.repeating(None):
+                again = self._forward.run(self._place(batch), follows_sizes=False, prepare=_restore).item()
+            if not math.isclose(again, self._loss.item(), rel_tol=1e-4, abs_tol=1e-7):
+                raise RepeatError("its forward pass gives another loss when it is repeated")
+            yield
+
+    def _refuse_harm(self) -> None:
+        if any(x.grad_fn is not None for x in self._forward.older_tensors):
+            raise RepeatError("its loss takes a value from an attribute of the model, or from a hook")
+        for module in self._forward.modules:
+            if count_hooked(module):
+                raise RepeatError(f"{type(module).__name__} has hooks, which a repeated call would run")
+            is_trained = any(p.requires_grad for p in nn.Module.parameters(module))
+            if has_process_group() and is_trained and _may_communicate(module):
+                raise RepeatError(f"{type(module).__name__} may communicate with other ranks")
+
+    def compare(self, trial: TrialSlices, layout: Layout | None, weigh: Weigh, *, follows_sizes: bool) -> None:
+        """Compare slices that are filled by this ``layout``, or without one stay short.
+
+        Raises:
+            MismatchError: the gradients differ.
+            RepeatError: they cannot be compared.
+        """
+        for scale in _SCALES:
+            with self._repeating(None):
+                whole = self._sketch(self._run(trial.whole, follows_sizes=follows_sizes), scale)
+            if not 0 < _measure(whole) < math.inf:
+                continue
+            try:
+                parts = self._sketch_slices(trial, layout, weigh, scale, follows_sizes=follows_sizes)
+            except (MismatchError, torch.cuda.OutOfMemoryError):
+                raise
+            except Exception as error:
+                raise MismatchError(f"its forward pass raises {type(error).__name__} on a slice") from error
+            if all(math.isfinite(_measure(part)) for part in parts):
+                self._judge(whole, parts)
+                return
+        raise RepeatError("its gradients were zero or not finite")
+
+    def _sketch_slices(
+        self, trial: TrialSlices, layout: Layout | None, weigh: Weigh, scale: float, *, follows_sizes: bool
+    ) -> list[_Sketches]:
+        """Return their summands in the all-reduce."""
+        size = sum(own for own, _ in trial.slices)
+        found = []
+        for own, short in trial.slices:
+            fill = Fill(own, size)
+            if (batch := short if layout is None else fill_up(layout, own, size, short)) is None:
+                raise MismatchError("its collate_fn gives a slice another form than a batch")
+            with self._repeating(None if layout is None else fill), ExitStack() as hooks:
+                loss = self._run(batch, follows_sizes=follows_sizes)
+                with without_dispatch_modes():
+                    weight = weigh(loss, fill, hooks)
+                if weight:
+                    found.append((weight, self._sketch(loss, scale)))
+        total = sum(weight for weight, _ in found)
+        return [{p: x * weight / total for p, x in sketches.items()} for weight, sketches in found]
+
+    def _judge(self, whole: _Sketches, parts: list[_Sketches]) -> None:
+        """A single parameter may be ten times as far off as all together."""
+        tolerance = _ON_CPU if self._loss.is_cpu else _ON_DEVICE
+        tolerance = _IN_HALF_PRECISION if self._noise.has_half_precision else tolerance
+        errors = {p: x - sum(part[p] for part in parts) for p, x in whole.items()}
+        size = max(_measure(whole), sum(map(_measure, parts)))
+        limits = {p: tolerance * (10 * sum(float(part[p].norm()) for part in parts) + size / 10) for p in whole}
+        if _measure(errors) <= tolerance * size and all(errors[p].norm() <= limits[p] for p in whole):
+            return
+        if self._noise.unknown:
+            raise RepeatError(f"its forward pass draws random numbers in {self._noise.unknown}")
+        raise MismatchError("the gradients of slices do not add up to that of their batch")
+
+    @contextmanager
+    def _repeating(self, fill: Fill | None) -> Iterator[None]:
+        with self._forward.isolated(), self._noise, self._filling.repeating(fill):
+            yield
+
+    def _run(self, batch: Any, *, follows_sizes: bool) -> Tensor:
+        loss = self._forward.run(self._place(batch), follows_sizes=follows_sizes, prepare=_restore_without_statistics)
+        self._filling.pause()
+        return loss
+
+    def _place(self, batch: Any) -> list[Tensor]:
+        return [x.detach().to(device, copy=True) for x, device in zip(list_tensors(batch), self._devices, strict=True)]
+
+    def _sketch(self, loss: Tensor, scale: float) -> _Sketches:
+        try:
+            differentiate(loss, scale)
+            with without_dispatch_modes():
+                return {p: _fold(p.grad) for p in self._parameters}
+        finally:
+            for p in self._parameters:
+                p.grad = None
+
+
+def _may_communicate(module: nn.Module) -> bool:
+    """DDP is bypassed. FSDP and DeepSpeed need all ranks, and keep gradients of their own."""
+    libraries = ("torch.distributed", "deepspeed", "fairscale", "megatron", "colossalai")
+    is_sharded = any(type(p) is not nn.Parameter for p in nn.Module.parameters(module))
+    kinds = {kind for layer in module.modules() for kind in type(layer).__mro__ if issubclass(kind, nn.Module)}
+    return is_sharded or nn.SyncBatchNorm in kinds or any(kind.__module__.startswith(libraries) for kind in kinds)
+
+
+def _restore(statement: Statement) -> None:
+    with without_dispatch_modes():
+        statement.generators.restore()
+        if statement.state is not None:
+            statement.state.apply()
+            for layer in statement.call.find_module().modules():
+                if isinstance(layer, DistributedDataParallel):
+                    layer.forward = partial(_bypass_ddp, layer)  # type: ignore[method-assign]
+
+
+def _bypass_ddp(wrapper: DistributedDataParallel, /, *args: Any, **kwargs: Any) -> Any:
+    if wrapper.device_ids:
+        args, kwargs = map_leaves(lambda x: x.to(wrapper.device) if isinstance(x, Tensor) else x, (args, kwargs))
+    return wrapper.module(*args, **kwargs)
+
+
+def _restore_without_statistics(statement: Statement) -> None:
+    _restore(statement)
+    for layer in statement.call.find_module().modules() if statement.call.is_module else ():
+        if isinstance(layer, NormBase):
+            layer.training = False
+
+
+def _fold(gradient: Tensor | None) -> Tensor:
+    """Return a few sums, in one of which each element is. The sketch of a sum is the sum of the sketches."""
+    sums = torch.zeros(_SKETCH, dtype=torch.float64, device="cpu")
+    if gradient is not None:
+        dense = gradient.cpu().to_dense() if gradient.is_sparse else gradient
+        flat = (torch.view_as_real(dense) if dense.is_complex() else dense).detach().reshape(-1)
+        rest = len(flat) % _SKETCH
+        sums += flat[rest:].view(-1, _SKETCH).sum(0, dtype=torch.float32).cpu()
+        sums[:rest] += flat[:rest].cpu()
+    return sums
+
+
+def _measure(sketches: _Sketches) -> float:
+    return math.hypot(*(float(x.norm()) for x in sketches.values()))

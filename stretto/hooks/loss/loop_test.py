@@ -1,0 +1,231 @@
+"""What a test of the loss adds for a plain loop: it finds the rows, records the calls, and compares gradients."""
+
+from __future__ import annotations
+
+import copy
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.utils.data import default_collate
+
+from ..calls.forward_pass import ForwardPass, RepeatError
+from ..calls.recording import Recording
+from ..calls.trees import list_tensors, map_leaves
+from ..data.passes import Pass
+from ..data.rank_data import RankData
+from ..filling.layouts import Layout, has_rows, list_rows
+from ..filling.loop import Filling
+from ..filling.rows import Fill
+from ..intercept import points
+from ..shared.features import Feature
+from ..shared.torch_internals import without_modes
+from .comparison import GradientComparison, MismatchError
+from .findings import Findings
+from .row_search import RowSearch
+from .trace import Trace
+from .trial_slices import TrialSlices, collating_slices, take_rows
+from .weighing import scale_terms
+from .weights import Reference
+
+# A loss that has passed a comparison gets another only while all of them have taken less than one of these.
+_PART_OF_TIME: Final = 0.005
+_FREE_SECONDS: Final = 1.0
+_INNER_SUM: Final = "its model returns a sum over the batch"
+_PYTHON_DATA: Final = "values of the batch pass through Python or NumPy"
+
+
+class _WholeBatch(NamedTuple):
+    """A copy of the script's batch on the host. The loop may change its own."""
+
+    of_pass: Pass
+    content: Any
+    samples: int
+    devices: list[torch.device]
+
+
+class LoopTest:
+    """The recordings and the comparisons of one rank. ``allows_short``: whether slices that cannot be filled are cut.
+
+    Attributes:
+        forward: the calls of the latest tested batch, if that had one backward pass and they can be repeated.
+    """
+
+    def __init__(self, data: RankData, filling: Filling, *, allows_short: bool) -> None:
+        self._data = data
+        self._filling = filling
+        self._allows_short = allows_short
+        self._search: RowSearch | None = None
+        self._recording: Recording | None = None
+        self._batch: _WholeBatch | None = None
+        self._updates = 0
+        self._begun = time.monotonic()
+        self._seconds = 0.0
+        self.forward: ForwardPass | None = None
+
+    def begin_batch(self, trace: Trace, current: Pass, content: Any, samples: int, *, may_fill: bool) -> None:
+        """Call it for each whole batch that the trace has labeled."""
+        self.end_batch()
+        points.BEFORE_UPDATE.set(Feature.RECORDING, self._before_update)
+        points.AFTER_SYNC.set(Feature.RECORDING, self._resume)
+        with without_modes():
+            tensors = list_tensors(content)
+            if may_fill:
+                self._search = self._search or RowSearch(trace, self._filling)
+                trace.observe = self._search.on_operation
+                self._filling.install()
+                self._filling.observe = self._search.on_module
+                self._search.on_batch(current.source, content, samples)
+                with suppress(Exception):  # (a container of the script may refuse to be copied)
+                    kept = map_leaves(lambda x: x.to("cpu", copy=True) if isinstance(x, Tensor) else x, content)
+                    self._batch = _WholeBatch(current, kept, samples, [x.device for x in tensors])
+        self._recording = Recording(tensors)
+
+    def end_batch(self) -> None:
+        if self._recording is not None:
+            self._recording.close()
+        self._recording = self._batch = None
+
+    def end(self, findings: Findings) -> None:
+        self.end_batch()
+        if self._search is not None:
+            findings.fill_obstacle = findings.fill_obstacle or self._search.obstacle
+        self._search = self._filling.observe = None
+
+    def _before_update(self) -> None:
+        self._updates += 1
+        if self._recording is not None:
+            self._recording.is_paused = True
+
+    def _resume(self) -> None:
+        if self._recording is not None:
+            self._recording.is_paused = False
+
+    @contextmanager
+    def backward(self) -> Iterator[None]:
+        """Surround the script's backward pass and :meth:`examine` with it."""
+        self._updates = 0
+        if self._search is not None:
+            self._search.on_backward()
+        if self._recording is not None:
+            self._recording.is_paused = True
+        try:
+            yield
+        finally:
+            self._resume()
+
+    def examine(self, findings: Findings, loss: Tensor, reference: Reference, ordinal: int) -> None:
+        """Note in ``findings`` and in the ``reference`` of this loss what slices would do to its gradient."""
+        self.forward = None
+        if self._recording is None:
+            return
+        if self._search is not None:
+            inner_sum = _INNER_SUM if reference.may_have_inner_sum else ""
+            findings.fill_obstacle = findings.fill_obstacle or self._search.obstacle or inner_sum
+            self._filling.has_masks |= reference.may_have_masks
+        begun = time.monotonic()
+        try:
+            forward = self._recording.find_pass(loss)
+            self.forward = forward if forward.uses_batch and not ordinal else None
+            findings.note_python_numbers(reference, forward.python_numbers)
+            findings.older_tensors += [x for x in forward.older_tensors if not x.requires_grad]
+            is_cheap = self._seconds < max(_FREE_SECONDS, _PART_OF_TIME * (begun - self._begun))
+            if self._batch is not None and (reference.unchecked or is_cheap or findings.has_python_data_in_loop):
+                self._compare(findings, forward, loss, ordinal, self._batch)
+                reference.unchecked = ""
+        except MismatchError as error:
+            reference.unchecked = str(error)
+            findings.fill_obstacle = findings.fill_obstacle or str(error)
+        except Exception as error:  # (the script's own code may raise anything)
+            is_explained = isinstance(error, RepeatError)
+            if reference.unchecked or (is_explained and loss.isfinite() and loss):
+                cause = error if is_explained else f"its forward pass raises {type(error).__name__} when it is repeated"
+                reference.unchecked = f"its gradients could not be checked: {cause}"
+        self._seconds += time.monotonic() - begun
+
+    def _compare(
+        self, findings: Findings, forward: ForwardPass, loss: Tensor, ordinal: int, batch: _WholeBatch
+    ) -> None:
+        layout = self._filling.layout.batches[batch.of_pass.source]
+        if self._updates:
+            raise RepeatError("its optimizer steps inside the backward pass")
+        if findings.has_python_data_in_loop:
+            raise RepeatError(_PYTHON_DATA)
+        if not has_rows(layout) or (findings.fill_obstacle and not self._allows_short):
+            raise RepeatError(findings.fill_obstacle)
+
+        comparison = GradientComparison(forward, loss, batch.devices, self._filling)
+        with comparison.prepared(batch.content):
+            trial = take_rows(batch.content, layout, batch.samples)
+            collated = self._collate_anew(batch, layout)
+            has_other_sizes = collated is not None and collated.sizes != trial.sizes
+            compare = partial(self._try, comparison, collated if collated and has_other_sizes else trial)
+            try:
+                compare(None if findings.fill_obstacle else layout, findings, ordinal, may_resize=has_other_sizes)
+            except MismatchError as error:
+                if findings.fill_obstacle or not self._allows_short:
+                    raise
+                findings.fill_obstacle = str(error)
+                compare(None, findings, ordinal, may_resize=True)
+            findings.ignores_padding |= has_other_sizes
+
+    def _collate_anew(self, batch: _WholeBatch, layout: Layout) -> TrialSlices | None:
+        """Return the slices that the script's collator makes. They may have less padding than rows of the batch."""
+        loader = batch.of_pass.find_loader()
+        is_complete = batch.samples == self._data.slices.count_indices(batch.of_pass)
+        if loader is not None and loader.collate_fn is not default_collate and is_complete:
+            with suppress(Exception), without_modes():  # (it may need the GPU)
+                found: TrialSlices | None = self._data.load_whole_batch(batch.of_pass, collate=collating_slices)
+                if found is not None:
+                    return found
+        if len(list_tensors([x for _, x in list_rows(layout, batch.content)])) < len(batch.devices):
+            raise MismatchError("a tensor of its batch has no row for each sample")
+        return None
+
+    def _try(
+        self,
+        comparison: GradientComparison,
+        trial: TrialSlices,
+        layout: Layout | None,
+        findings: Findings,
+        ordinal: int,
+        *,
+        may_resize: bool,
+    ) -> None:
+        """A recording does not tell a constant from ``x.size(1)``. So if sizes differ, either reading may match."""
+        readings = [False, True] if may_resize or layout is None else [False]
+        for follows_sizes in readings:
+            learned: dict[Reference, Reference] = {}
+            try:
+                weigh = partial(self._weigh, findings, ordinal, learned)
+                comparison.compare(trial, layout, weigh, follows_sizes=follows_sizes)
+            except MismatchError:
+                if follows_sizes == readings[-1]:
+                    raise
+                continue
+            for reference, twin in learned.items() if layout is not None else ():
+                reference.adopt(twin)
+            return
+
+    def _weigh(
+        self,
+        findings: Findings,
+        ordinal: int,
+        learned: dict[Reference, Reference],
+        loss: Tensor,
+        fill: Fill,
+        hooks: ExitStack,
+    ) -> float:
+        if (found := findings.match(loss, ordinal)) is None:
+            return fill.own
+        reference, terms = found
+        twin = learned.setdefault(reference, copy.deepcopy(reference))
+        weights = twin.compare(terms, fill.own, is_padded=True, filled=self._filling.batch)
+        if self._filling.batch is not None and (weights.doubt or weights.has_inner_sum):
+            raise MismatchError(weights.doubt or _INNER_SUM)
+        scale_terms(terms, weights, fill.fraction, hooks)
+        return fill.own if weights.count is None else weights.count

@@ -1,0 +1,100 @@
+"""Decides whether the slices of a plain loop are filled, and notices what only its later steps can show."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+import torch
+from torch import nn
+
+from ..data.passes import Pass
+from ..data.rank_data import RankData
+from ..filling.guards import Guards
+from ..filling.layouts import fill_up
+from ..filling.loop import Filling
+from ..filling.rows import Fill
+from ..intercept.patch import Function
+from ..shared.torch_internals import count_ranks
+from .findings import Findings
+from .loop_test import LoopTest
+
+_ROUNDING: Final = 1e-4
+
+
+class PlainLoop:
+    """The filled slices of one rank.
+
+    Args:
+        is_plain: returns whether the script runs its own loop, without an adapter.
+        gather: returns the texts of all machines at a place.
+        allows_short: whether the user has asked for slices, so that they are cut even if they cannot be filled.
+    """
+
+    def __init__(
+        self,
+        data: RankData,
+        is_plain: Callable[[], bool] = lambda: False,
+        gather: Callable[[str, str], list[str]] = lambda _, own: [own],
+        *,
+        allows_short: bool = False,
+    ) -> None:
+        self._slices = data.slices
+        self._controller = data.controller
+        self._gather = gather
+        self._allows_short = allows_short
+        self.is_plain = is_plain
+        self.filling = Filling()
+        self.test = LoopTest(data, self.filling, allows_short=allows_short)
+
+    def is_filled(self, findings: Findings) -> bool:
+        """Return whether this training gets no short slices. It never changes from filled ones to those."""
+        is_short = self._allows_short and (findings.fill_obstacle or findings.obstacle) and not findings.has_filled
+        return self.is_plain() and not is_short
+
+    def list_fills(self) -> dict[Any, Callable[[int, int, Any], Any]]:
+        return {source: partial(fill_up, layout) for source, layout in self.filling.layout.batches.items()}
+
+    @property
+    def _can_gather(self) -> bool:
+        """Of several ranks, only one may read its loss."""
+        controller = self._controller
+        return controller.all_reduce.is_needed and controller.syncs.has_synced and count_ranks() == 1
+
+    def on_filled_batch(self, current: Pass, fill: Fill, findings: Findings, doubt: Callable[[str], None]) -> None:
+        def on_overruled(is_not_finite: bool) -> None:
+            if not is_not_finite or findings.has_masks:  # (a mean over no token is NaN only in its slice)
+                doubt("its loop decides by a value that has differed among the slices of a batch")
+
+        findings.has_filled = True
+        usual = self.filling.layout.guards
+        guards = Guards(usual, self._gather, on_overruled) if usual and self._can_gather else None
+        self.filling.begin(fill, current, guards)
+
+    def watch_compiled(self) -> None:
+        """A test runs compiled functions eagerly. Afterward, they may hide the calls of the model."""
+        self.filling.observe = self._on_visible_call
+
+    def _on_visible_call(self, proceed: Function, module: nn.Module, args: Any, kwargs: Any) -> Any:
+        if torch.is_grad_enabled():
+            self.filling.observe = None
+        return proceed(module, *args, **kwargs)
+
+    def check_compiled(self, findings: Findings) -> None:
+        if self.filling.observe == self._on_visible_call:
+            self.filling.observe = None
+            findings.fill_obstacle = findings.fill_obstacle or "a compiled function hides the calls of its model"
+
+    def compare_older_tensors(self, findings: Findings) -> None:
+        """A tensor that no tested step has made is no constant: each machine may have made it from its own slices."""
+        if not (findings.older_tensors and findings.has_filled and self._can_gather):
+            return
+        dense = [x for x in findings.older_tensors if x.layout is torch.strided and x.ndim and not x.is_complex()]
+        own = [float(x[:: 1 + x.numel() // (1 << 20)].cpu().double().nan_to_num(0, 0, 0).norm()) for x in dense]
+        for other in map(json.loads, self._gather("older tensors", json.dumps(own))):
+            are_equal = len(own) != len(other) or all(map(partial(math.isclose, rel_tol=_ROUNDING), own, other))
+            if not (are_equal or findings.has_python_data_in_loop):
+                findings.fill_obstacle = "its loss depends on a tensor from earlier steps that differs by machine"

@@ -1,0 +1,257 @@
+"""A plain loop sees batches of its own size, and its slices are cut only if their gradients add up."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch.nn.functional as F
+from support.sliced_losses import (
+    BATCH,
+    CHANGED,
+    KEPT,
+    LAYERS,
+    Machine,
+    Script,
+    assert_sliced_exactly,
+    classify,
+    concatenate,
+    drop_unreadable,
+    errors,
+    hide_and_sort,
+    longest_first,
+    pack,
+    pad,
+    tag,
+)
+from torch import nn
+
+UNFILLED = {
+    "tokens counted in Python": "tokens cannot be found",
+    "in place": "cannot be found",
+    "checkpoint": "checkpoints activations",
+    "reentrant checkpoint": "checkpoints activations",
+}
+
+
+@pytest.fixture(autouse=True)
+def each_test_compares(monkeypatch):
+    monkeypatch.setattr("stretto.hooks.loss.loop_test._FREE_SECONDS", torch.inf)
+
+
+class Model(nn.Linear):
+    """``inner`` gets its output and its further arguments."""
+
+    def __init__(self, inner):
+        super().__init__(6, 6)
+        self.inner = inner
+
+    def forward(self, x, *more):
+        return self.inner(super().forward(x), *more)
+
+
+def with_model(inner, loss=classify, **options):
+    return Script(loss, lambda: Model(inner), **options)
+
+
+def assert_whole(script, reason):
+    machine = Machine(script, 0, fills=True)
+    assert reason in machine.recipe.loss_obstacle
+    assert set(machine.slices) == {None} and machine.deviation is None
+
+
+def test_the_loop_gets_whole_batches_and_its_model_only_the_slice():
+    outside, inside = [], []
+    script = with_model(
+        lambda x: inside.append(len(x)) or x, lambda m, b: outside.append(len(b.x)) or classify(m, b), batch=8
+    )
+    Machine(script, 0, fills=True)
+    assert outside[:5] == [8] * 5 and inside[-4:-1] == [4] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [name for name in KEPT if name not in UNFILLED])
+def test_filled_slices_keep_a_loss_that_adds_up_over_samples(name):
+    assert_sliced_exactly(Script(KEPT[name]), fills=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", UNFILLED)
+def test_a_loop_whose_rows_are_not_found_gets_slices_only_on_request(name):
+    assert_whole(Script(KEPT[name]), UNFILLED[name])
+    machine = Machine(Script(KEPT[name]), 1, fills=True, allows_short=True)
+    assert machine.slices[2] and not machine.recipe.is_filled
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", CHANGED)
+def test_any_other_loss_gets_whole_batches(name):
+    assert set(Machine(Script(CHANGED[name]), 0, fills=True).slices) == {None}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", LAYERS)
+def test_rows_are_found_in_any_dimension(name):
+    model, call = LAYERS[name]
+    assert_sliced_exactly(Script(lambda m, b: call(m, b).exp().mean(), model), fills=True)
+
+
+def tag_inside(x, tokens):
+    return {"loss": F.cross_entropy(x.mT, tokens), "logits": x}
+
+
+EXACT = {
+    "a fixed batch size": lambda: Script(lambda m, b: m(b.x).view(BATCH, -1).logsumexp(1).mean(), drop_last=True),
+    "a check of the size": lambda: Script(lambda m, b: classify(m, b) if len(b.x) == BATCH else []),
+    "the length beneath the sum": lambda: Script(lambda m, b: (errors(m, b) / len(b.x)).sum()),
+    "two calls in a row": lambda: Script(lambda m, b: m(m(b.x).relu_()).square().mean()),
+    "flat outputs": lambda: with_model(
+        lambda x: x.flatten(0, 1), lambda m, b: F.cross_entropy(m(b.x), b.tokens.flatten())
+    ),
+    "tokens in the model": lambda: with_model(tag_inside, lambda m, b: m(b.x, b.tokens)["loss"]),
+    "a first hidden state": lambda: Script(
+        lambda m, b: m(b.x, torch.zeros(1, len(b.x), 4))[0].square().mean(), lambda: nn.GRU(6, 4, batch_first=True)
+    ),
+    "packing in the model": lambda: with_model(
+        lambda x, mask: nn.utils.rnn.pad_packed_sequence(pack(SimpleNamespace(mask=mask), x))[0].sum(0),
+        lambda m, b: F.cross_entropy(m(b.x, b.mask), b.y),
+        collate_fn=longest_first,
+    ),
+    "ignored padding": lambda: Script(
+        lambda m, b: m(b.x).sum(0).square().mean(), lambda: nn.Linear(6, 6, False), collate_fn=pad
+    ),
+    "a random collator": lambda: Script(classify, collate_fn=hide_and_sort),
+    "bags": lambda: Script(
+        lambda m, b: F.cross_entropy(m(b.words, b.offsets), b.y), lambda: nn.EmbeddingBag(6, 6), collate_fn=concatenate
+    ),
+    "dropped samples": lambda: Script(classify, unreadable={1, 15, 28, 29, 30, 31}, collate_fn=drop_unreadable),
+    "workers": lambda: Script(tag, num_workers=1, steps=8),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", EXACT)
+def test_these_loops_keep_their_gradients_and_the_claim(name):
+    assert_sliced_exactly(EXACT[name](), fills=True)
+
+
+def make_clipped():
+    model = nn.Linear(6, 6)
+    model.bias.register_hook(lambda gradient: gradient.clamp(-5, 5))
+    return model
+
+
+def with_table():
+    table = torch.zeros(100, 6)
+
+    def loss(m, b):
+        table[b.y] = m(b.x).mean(1).detach()
+        return classify(m, b)
+
+    return Script(loss)
+
+
+def with_kept_activation():
+    kept = []
+    return with_model(lambda x: kept.append(x) or x.tanh(), lambda m, b: classify(m, b) + kept.pop().square().mean())
+
+
+WHOLE = {
+    "a hook that rarely clips": (lambda: Script(classify, make_clipped), "do not add up"),
+    "a model that uses its size": (lambda: with_model(lambda x: F.dropout(x) * len(x)), "do not add up"),
+    "a fixed size in the model": (lambda: with_model(lambda x: x.view(BATCH, 5, 6), drop_last=True), "raises"),
+    "padding that counts": (lambda: Script(lambda m, b: errors(m, b)[-1].mean(), collate_fn=pad), "do not add up"),
+    "a sum in the model": (lambda: with_model(torch.sum, lambda m, b: m(b.x) / len(b.x)), "returns a sum"),
+    "forward()": (lambda: Script(lambda m, b: m.forward(b.x).square().mean()), "weights outside"),
+    "a table": (with_table, "into a table"),
+    "a kept activation": (with_kept_activation, "does not return"),
+}
+
+
+@pytest.mark.parametrize("name", WHOLE)
+def test_these_loops_get_no_slice_and_so_keep_their_model(name):
+    make, reason = WHOLE[name]
+    assert_whole(make(), reason)
+
+
+def test_slices_on_request_that_fail_the_comparison_get_no_claim():
+    machine = Machine(Script(classify, make_clipped), 1, fills=True, allows_short=True)
+    assert machine.slices[2] and "do not add up" in machine.deviation.details[0]
+
+
+def test_a_later_comparison_ends_the_slices():
+    def loss(m, b):
+        if b.step == 10:
+            m.weight.register_hook(torch.sign)
+        return classify(m, b)
+
+    machine = Machine(Script(loss, steps=69), 0, fills=True)
+    assert machine.slices[63] and set(machine.slices[64:]) == {None} and machine.deviation.is_doubt
+
+
+@pytest.mark.parametrize(
+    ("script", "reason"),
+    [
+        (lambda: with_model(lambda x: x + torch.poisson(torch.ones_like(x))), "random numbers in poisson"),
+        (lambda: Script(lambda m, b: m(b.x / (b.x.numpy().std() + 1)).square().mean()), "Python or NumPy"),
+        (lambda: Script(lambda m, b: m(torch.tensor(b.x.tolist())).square().mean()), "Python or NumPy"),
+    ],
+)
+def test_what_cannot_be_compared_gets_slices_but_no_claim(script, reason):
+    machine = Machine(script(), 0, fills=True)
+    assert machine.slices[2] and reason in machine.deviation.details[0]
+
+
+def test_the_noise_of_a_loop_fits_the_repeated_outputs():
+    errors = []
+
+    def loss(m, b):
+        noise = torch.randn_like(b.x)
+        errors.append(((found := m(b.x, noise)) - noise).detach().abs().max())
+        return F.mse_loss(found, noise + 1)
+
+    machine = Machine(with_model(lambda x, noise: 1e-3 * x + noise, loss), 0, fills=True)
+    assert machine.slices[2] and machine.deviation is None and max(errors) < 0.01
+
+
+def test_an_evaluation_inside_the_step_gets_all_its_rows():
+    def loss(m, b):
+        x = torch.linspace(0, 1, b.x.numel()).view(b.x.shape)
+        with torch.no_grad():
+            assert m(x).equal(F.linear(x, m.weight, m.bias))
+        return classify(m, b)
+
+    assert_sliced_exactly(Script(loss), fills=True)
+
+
+def test_a_comparison_changes_no_buffer_and_no_gradient():
+    def train(run):
+        script = Script(classify, lambda: nn.Sequential(nn.BatchNorm1d(5), nn.Dropout(), nn.Linear(6, 6)), steps=1)
+        own = script.loss
+        script.loss = lambda m, b: torch.manual_seed(b.step) and own(m, b)
+        script.differentiate = lambda loss, plain=script.differentiate: gradients.append(plain(loss)) or gradients[-1]
+        gradients = []
+        run(script)
+        return [*script.model.buffers(), *gradients, *(p.grad for p in script.model.parameters())]
+
+    alone = train(lambda script: [*map(script.differentiate, script.losses())])
+    assert all(map(torch.equal, alone, train(lambda script: Machine(script, 0, fills=True))))
+
+
+def test_small_slices_on_request_warn_of_batch_norm():
+    machine = Machine(Script(classify, lambda: nn.BatchNorm1d(5)), 0, fills=True, allows_short=True)
+    assert any("fewer than 16 samples" in line for line in machine.said)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["BertForMaskedLM", "LlamaForCausalLM", "GPT2ForSequenceClassification"])
+def test_the_models_of_transformers_are_compared_despite_their_dropout(name):
+    kind = getattr(pytest.importorskip("transformers"), name)
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
+    config = kind.config_class(vocab_size=6, num_labels=6, pad_token_id=0, **sizes)
+
+    def loss(m, b):
+        return m(b.ids, attention_mask=b.mask, labels=b.y if "Sequence" in name else b.tokens).loss
+
+    assert_sliced_exactly(Script(loss, lambda: kind(config).eval()), fills=True)
+    machine = Machine(Script(loss, lambda: kind(config)), 0, fills=True)
+    assert machine.slices[2] and machine.deviation is None
