@@ -31,12 +31,13 @@ def share(script, machine=0, recipe=FRAMEWORK, **options):
     return run(seeded, machine, divide="auto", division=BATCHES, **options)
 
 
-def train(data, epochs=range(3), after_step=lambda step: None):
+def train(data, epochs=range(3), after_step=lambda step: None, forward=lambda: None):
     """Return the batches of a training with five steps in an epoch, and an evaluation after each epoch."""
     loader, batches = DataLoader(DATA, 10, shuffle=True), []
     for epoch in epochs:
         for step, batch in enumerate(loader, 5 * epoch + 1):
             batches.append(batch.tolist())
+            forward()
             if data is not None:
                 data.on_step()
                 if len(batches) == 2:
@@ -70,6 +71,14 @@ def find_seeds(*states):
 @pytest.mark.parametrize("recipe", [FRAMEWORK, ACCUMULATING, Recipe()])
 def test_each_machine_has_the_orders_of_the_script_alone(recipe):
     assert share(train, 0, recipe).result == share(train, 1, recipe).result == alone(train)
+
+
+def test_what_only_the_first_step_draws_leaves_the_orders_those_of_the_script_alone():
+    def script(data):
+        layer = torch.nn.LazyLinear(2)
+        return train(data, forward=lambda: layer(torch.ones(3)))
+
+    assert share(script, 0, Recipe()).result == share(script, 1, Recipe()).result == alone(script)
 
 
 def test_a_run_that_an_earlier_release_has_saved_keeps_the_orders_of_the_common_stream():

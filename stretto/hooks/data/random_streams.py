@@ -103,7 +103,10 @@ class RandomStreams:
         self._has_given_up = False
         """Whether PyTorch's CPU generator is known to differ among the machines."""
         self._steps_draw = False
-        """Whether anything but a loader draws from that generator."""
+        """Whether anything but a loader has drawn from it in the latest step that has kept the orders.
+
+        What earlier whole steps have drawn, such as the weights of a lazy layer, is equal on all machines.
+        """
         self._explained: set[int] = set()
         """The states in which the last step, or a loader since then, has left that generator."""
         self._seed_of_script = 0
@@ -184,7 +187,7 @@ class RandomStreams:
         """Give this machine its own stream: at the first step, and after the script has seeded or restored it."""
         if self.keeps_orders:
             state = _digest_state()
-            self._steps_draw |= state not in self._explained
+            self._steps_draw = state not in self._explained
             self._explained = {state}
             self._is_paused |= not self.keeps_orders
         if self.is_common():
