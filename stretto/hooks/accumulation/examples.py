@@ -67,6 +67,10 @@ class Examples:
     def has_seen(self, key: int) -> bool:
         return key in self._examples
 
+    def is_pure(self, key: int) -> bool:
+        """Return whether the latest such call has done nothing but return its result."""
+        return self.has_seen(key) and all(streak for _, streak in self._examples[key].values())
+
     def learn(self, key: int, outputs: Outputs, *, is_pure: bool) -> None:
         if len(self._examples) > _MOST_CALLS:
             self._examples.clear()

@@ -20,12 +20,13 @@ from .micro_batch import MicroBatch
 
 
 class MicroBatchPlace(NamedTuple):
-    """Where the next micro-batch lies. :class:`MicroBatch` explains the last three fields."""
+    """Where the next micro-batch lies. :class:`MicroBatch` explains the fields after the first."""
 
     number: int
     seed: int
     is_foreign: bool
     is_compared: bool
+    is_checked: bool = False
 
 
 class ForwardPasses:
@@ -92,13 +93,14 @@ class ForwardPasses:
         self._state.note_need(need)
         if earlier is not None and earlier.was_late:
             self._read_late.add(place.number)
-        is_needed = earlier is None or bool(need) or place.number in self._read_late
+        is_needed = earlier is None or place.is_checked or bool(need) or place.number in self._read_late
         self._current = self._earlier[place.number] = MicroBatch(
             self._state,
             place.seed,
             is_foreign=place.is_foreign,
             is_deferred=place.is_foreign and not is_needed and self._state.may_defer(),
             is_compared=place.is_compared,
+            is_checked=place.is_checked,
         )
 
     @property

@@ -28,6 +28,7 @@ from ..step.divisions import choose_division
 from .forward_passes import ForwardPasses, MicroBatchPlace
 from .forward_state import ForwardState
 from .sums import OpenSum
+from .takeover import Rehearsal
 
 _COMPARED_STEPS: Final = 8
 """The machines compare their inputs in so many first steps, and then once in so many. That waits for the device."""
@@ -44,6 +45,7 @@ class AccumulatingLoop:
         self._state = ForwardState(partial(CommonState, data.streams), data.shortcuts, say)
         self._forwards = ForwardPasses(self._state, self._begin_micro_batch)
         self._reads = GradientReads(self._on_read)
+        self._rehearsal = Rehearsal()
         self._sum: OpenSum | None = None
         self._expected: int | None = None  # The micro-batches of a step, once they are shared.
         self._was_deferred = False  # Of the latest micro-batch of another machine.
@@ -112,7 +114,7 @@ class AccumulatingLoop:
 
     # A micro-batch
 
-    def _begin_micro_batch(self) -> MicroBatchPlace | None:
+    def _find_place(self) -> MicroBatchPlace | None:
         if (dealt := self._dealt) is None or not self._is_in_charge or self._rank.is_in_optimizer:
             return None
         step = self._controller.counter.current_step
@@ -120,14 +122,18 @@ class AccumulatingLoop:
             is_foreign = 0 not in self._controller.orders.assignment_for(step, dealt).micro_batches
         else:
             is_foreign = self._sum.skips_next
-        if not is_foreign:
+        seed = derive_seed(self._data.streams.seed_of_script, step, self._passes_in_step)
+        is_compared = step < _COMPARED_STEPS or not step % _COMPARED_STEPS
+        is_rehearsed = self._rehearsal.is_due and not self._controller.orders.is_fast_forwarding
+        is_first_own = not is_foreign and (self._sum is None or not self._sum.has_own)
+        return MicroBatchPlace(self._passes_in_step, seed, is_foreign, is_compared, is_rehearsed or is_first_own)
+
+    def _begin_micro_batch(self) -> MicroBatchPlace | None:
+        if (place := self._find_place()) is not None and not place.is_foreign:
             if self._was_deferred:
                 self._rank.side_effects.before_micro_batch(None)
             self._rank.micro_batches.begin()
-        seed = derive_seed(self._data.streams.seed_of_script, step, self._passes_in_step)
-        return MicroBatchPlace(
-            self._passes_in_step, seed, is_foreign, step < _COMPARED_STEPS or not step % _COMPARED_STEPS
-        )
+        return place
 
     def _backward(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
         if self._is_alone or not (self._is_in_charge or self._expected):
@@ -146,7 +152,7 @@ class AccumulatingLoop:
 
     def _share_pass(self, proceed: Function, loss: Tensor) -> None:
         self._reads.stop()
-        current = self._sum = self._sum or OpenSum(self._rank, self._controller, self._dealt, proceed)
+        current = self._sum = self._sum or OpenSum(self._rank, self._controller, self._dealt, proceed, self._rehearsal)
         is_skipped = current.skips_next
         batch = None if current.plan is None else self._forwards.on_backward(loss, is_skipped=is_skipped)
         if is_skipped:

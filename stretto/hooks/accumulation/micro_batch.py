@@ -27,6 +27,7 @@ from . import graphs
 from .examples import estimate, imitate, keep_number, scale
 from .forward_state import ForwardState
 from .randomness import drawing_from
+from .takeover import RecordedPass
 from .tape import Entry, Tape
 
 _ABOUT_GRADIENT: Final = {"retain_grad", "register_hook"}
@@ -41,6 +42,7 @@ class MicroBatch:
     Args:
         seed: of its random numbers, on whichever machine it is computed.
         is_foreign: whether it belongs to another machine.
+        is_checked: whether it may be repeated to compare its loss.
         is_compared: whether the machines compare its inputs.
 
     Attributes:
@@ -50,19 +52,26 @@ class MicroBatch:
     """
 
     def __init__(
-        self, state: ForwardState, seed: int, *, is_foreign: bool, is_deferred: bool, is_compared: bool
+        self,
+        state: ForwardState,
+        seed: int,
+        *,
+        is_foreign: bool,
+        is_deferred: bool,
+        is_compared: bool,
+        is_checked: bool = False,
     ) -> None:
         self._state = state
         self._seed = seed
         self._is_compared = is_compared
-        self._tape = Tape() if is_foreign else None  # None once it lacks a call.
+        self._tape = Tape() if is_foreign or is_checked else None  # None once it lacks a call.
         self._slots: list[Slot] = []
         self._signatures = Counter[int]()
         self._calls = 0
         self._lessons: list[tuple[Lineage | None, Callable[[], None]]] = []
         self._model_outputs: list[Any] = []  # Their grad_fn.
         self._has_other_graphs = False
-        self._loss: tuple[Slot, int] | None = None
+        self._recorded: RecordedPass | None = None
         self._untracked = Lineage([])
         self._need = ""
         self._is_over = False
@@ -135,7 +144,7 @@ class MicroBatch:
         if example is None:
             self.compute()
         lineage = Lineage([slot_of(x).lineage for x in call.tracked], call.sum_up_inputs() if self._is_compared else [])
-        entry = Entry(call, lineage, self._state.draws.find_start(key))
+        entry = Entry(call, key, lineage, self._state.draws.find_start(key), is_kept=self._tape is not None)
         if example is not None and self.is_deferred:
             return self._defer(call, key, entry, example)
         return self._make(call, key, entry, is_known=example is not None)
@@ -185,7 +194,7 @@ class MicroBatch:
         if not is_known:
             self._check_for_bypass(call)
         with released(call.tracked), self._state.busy():
-            result, is_pure = self._make_watched(call, key, entry, is_known=is_known)
+            result, entry.is_pure = self._make_watched(call, key, entry, is_known=is_known)
             produced = result if call.target is None else call.target
             if not can_imitate(produced):
                 self._require(_explain_read(call, has_backward=self.has_backward))
@@ -193,7 +202,8 @@ class MicroBatch:
             if call.target is None:
                 result = produced = _separate(result, call.leaves)
             tensors = list(filter(is_plain, leaves(produced)))
-            lesson = partial(self._state.examples.learn, key, Outputs(sizes, produced, keep_number), is_pure=is_pure)
+            outputs = Outputs(sizes, produced, keep_number)
+            lesson = partial(self._state.examples.learn, key, outputs, is_pure=bool(entry.is_pure))
         self._note_results(key, entry, tensors)
         with released(tensors):
             for slot, x in zip(entry.outputs, tensors, strict=True):
@@ -201,8 +211,6 @@ class MicroBatch:
                 slot.requires_grad = x.requires_grad
             if call.module is not None and self._state.examples.has_seen(key):  # (not the graphs of an evaluation)
                 self._model_outputs += [x.grad_fn for x in tensors]
-        if not is_pure:
-            self._tape = None
         if not self.has_backward:
             self._lessons.append((None if call.module is None else entry.lineage, lesson))
         else:
@@ -213,8 +221,8 @@ class MicroBatch:
                 self._require(f"the script passes the model's outputs to {call.name}")
         return result
 
-    def _make_watched(self, call: Call, key: int, entry: Entry, *, is_known: bool) -> tuple[Any, bool]:
-        """Return the result, and whether the call is known to have done nothing else."""
+    def _make_watched(self, call: Call, key: int, entry: Entry, *, is_known: bool) -> tuple[Any, bool | None]:
+        """Return the result, and whether the call has done nothing else; None if that is unknown."""
         is_watched = call.module is not None and not is_known and self._state.examples.has_seen(key)
         before = read_effects(call) if is_watched else None
         result = self._make_seeded(call, key, entry.generator_state)
@@ -222,7 +230,7 @@ class MicroBatch:
             self._state.note_side_effect("a generator")
             return result, False
         if before is None:
-            return result, call.module is None or is_known
+            return result, True if call.module is None or is_known else None
         if changed := find_changes(before, read_effects(call)):
             self._state.note_side_effect(changed[0][0])
         return result, not changed
@@ -313,25 +321,25 @@ class MicroBatch:
         self._lessons = []
         self._model_outputs = []
         self.has_backward = True
-        if is_tracked and self._tape is not None and (self.is_deferred or not self._has_other_graphs):
-            self._loss = (slot_of(loss), len(self._tape.entries))
+        if is_tracked and self._tape is not None:
+            self._recorded = self._record(self._tape, loss)
         if self._tape is not None and self.is_deferred:
             for slot, value in self._tape.estimate(ancestors).items():
                 _settle(slot, value)
         else:
             self._release_numbers(self._slots)
+            self._tape = None
 
-    @property
-    def can_recompute(self) -> bool:
-        if self._tape is None or self._loss is None or not self._state.can_defer:
-            return False
-        return all(entry.is_unchanged for entry in self._tape.entries)
+    def _record(self, tape: Tape, loss: Tensor) -> RecordedPass:
+        with released([loss]):
+            value = None if self.is_deferred else loss.detach().clone()
+        has_gradients = self.is_deferred or not self._has_other_graphs
+        return RecordedPass(self._state, self._seed, tape, slot_of(loss), value, has_gradients=has_gradients)
 
-    def recompute(self) -> Tensor:
-        """Return the loss that the micro-batch has had on its own machine."""
-        assert self._tape is not None and self._loss is not None
-        with self._state.busy(), SeededGenerators(self._state.seeded, self._seed).active():
-            return self._tape.recompute(*self._loss)
+    def take_recorded(self) -> RecordedPass | None:
+        """Return its forward pass once, so that the inputs live no longer than the caller needs them."""
+        recorded, self._recorded = self._recorded, None
+        return recorded
 
     def end(self) -> None:
         """Call it when the next micro-batch begins."""

@@ -12,8 +12,10 @@ from torch import Tensor
 from ..intercept.patch import Function
 from ..script.gradients.tiled import are_zero, parameters_of
 from ..script.rank import Rank
+from ..shared.reasons import Cause, because
 from ..step.controller import StepController
 from .micro_batch import MicroBatch
+from .takeover import RecordedPass, Rehearsal
 
 
 class OpenSum:
@@ -23,13 +25,18 @@ class OpenSum:
         expected: how many micro-batches the machines deal out. None if each computes all of them.
     """
 
-    def __init__(self, rank: Rank, controller: StepController, expected: int | None, backward: Function) -> None:
+    def __init__(
+        self, rank: Rank, controller: StepController, expected: int | None, backward: Function, rehearsal: Rehearsal
+    ) -> None:
+        self._rehearsal = rehearsal
         self._backward = backward
         self._rank = rank
         self._controller = controller
         self._parameters = parameters_of(rank.optimizers)
         self._trained: set[tuple[bool, ...]] = set()
-        self._skipped: dict[int, MicroBatch | None] = {}
+        self._recorded: list[RecordedPass | None] = []
+        self._skipped: dict[int, RecordedPass | None] = {}
+        self._own: list[RecordedPass | None] = []
         self._inputs: list[float] = []
         self._earlier = [] if expected is None else _take_gradients(self._parameters)
         self.plan = None if expected is None else controller.begin_passes(expected)
@@ -43,41 +50,54 @@ class OpenSum:
     def skips_next(self) -> bool:
         return self.plan is not None and self.passes not in self.plan.assigned
 
+    @property
+    def has_own(self) -> bool:
+        return bool(self._own)
+
     def add(self, batch: MicroBatch | None) -> None:
         """Count the backward pass that begins, or is skipped."""
         self._trained.add(tuple(p.requires_grad for p in self._parameters))
         self._inputs.append(0.0 if batch is None else batch.inputs)
+        self._recorded.append(recorded := None if batch is None else batch.take_recorded())
         if self.skips_next:
-            self._skipped[self.passes] = batch
+            self._skipped[self.passes] = recorded
+        else:
+            self._own.append(recorded)
         self.passes += 1
 
     def close(self) -> None:
         """Give the parameters the gradients of all micro-batches."""
-
-        def take_over(numbers: Sequence[int]) -> Any:
-            for batch in filter(None, map(self._skipped.get, numbers)):
-                self._backward(batch.recompute())
-            return 0.0
-
         if self.plan is None and not self._rank.gradients.has_gradients:
             return
         if self.plan is not None:
             self._controller.end_passes(self.passes)
         _ = self._rank.backward.loss  # Wait for the device, whose time belongs to the step.
+        if self.is_full and not self._controller.orders.is_fast_forwarding:
+            self._rehearsal.on_step(self._recorded)
         with self._unfrozen():
             inputs = tuple(self._inputs) if any(self._inputs) else ()
-            self._rank.gradients.complete(compute=take_over if self._can_recompute() else None, inputs=inputs)
+            self._rank.gradients.complete(compute=self._take_over if self._can_recompute() else None, inputs=inputs)
             if len(self._skipped) == self.passes and all(p.grad is None for p in self._parameters):
                 self._fill_with_zeros()
         with torch.no_grad():
             for p, earlier in self._earlier:
                 p.grad = earlier if p.grad is None else p.grad.add_(earlier)
 
+    def _take_over(self, numbers: Sequence[int]) -> Any:
+        if not all(one is not None and one.is_reproduced() for one in self._own[:1]):
+            self._controller.training.note_deviation(because(Cause.INEXACT_TAKEOVER))
+        for recorded in filter(None, map(self._skipped.get, numbers)):
+            self._backward(recorded.repeat())
+        return 0.0
+
     def _can_recompute(self) -> bool:
         """A GAN may freeze a model for one of its forward passes, which a recorded call does not show."""
-        if self.plan is None or len(self._trained) > 1:
+        if self.plan is None or len(self._trained) > 1 or not self._rehearsal.has_succeeded:
             return False
-        return all(batch is not None and batch.can_recompute for batch in self._skipped.values())
+        can_check = all(one is not None and one.prepare() for one in self._own[:1])
+        return can_check and all(
+            one is not None and one.has_gradients and one.prepare() for one in self._skipped.values()
+        )
 
     @contextmanager
     def _unfrozen(self) -> Iterator[None]:

@@ -1,10 +1,10 @@
-"""The calls of another machine's micro-batch, recorded so that this machine can make them later."""
+"""The calls of a micro-batch, recorded so that this machine can make them later."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Iterable
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from ..calls.call import Call
 from ..calls.outputs import TensorExample
@@ -14,15 +14,21 @@ from ..shared.errors import UsageError
 from ..shared.torch_internals import count_writes, swap_contents
 from .examples import estimate
 from .randomness import drawing_from
+from .switches import Switches
 
 
 class Entry:
     """A recorded call, with slots in place of its tracked tensors."""
 
-    def __init__(self, call: Call, lineage: Lineage, generator_state: Tensor | None) -> None:
+    def __init__(
+        self, call: Call, key: int, lineage: Lineage, generator_state: Tensor | None, *, is_kept: bool
+    ) -> None:
         self._call = RecordedCall(call, lambda x: slot_of(x) if type(x) is Tracked else x)
         self._writes = [(x, count_writes(x)) for x in call.other_tensors]
-        self._was_training = call.module is not None and call.module.training
+        self._switches = Switches(call.module if is_kept else None)
+        self.find_module = self._call.find_module
+        self.key = key
+        self.is_pure: bool | None = True  # None if the call was made, but not watched.
         self.is_module = call.module is not None
         self.lineage = lineage
         self.generator_state = generator_state
@@ -33,14 +39,13 @@ class Entry:
 
     @property
     def is_unchanged(self) -> bool:
-        """Whether the script has left its arguments and the mode of its module as they were."""
-        module = self._call.find_module()
-        has_mode = module is None or module.training == self._was_training
-        return has_mode and all(count_writes(x) == writes for x, writes in self._writes)
+        """Whether the script has left its arguments as they were."""
+        return all(count_writes(x) == writes for x, writes in self._writes)
 
     def run(self, values: dict[Slot, Tensor]) -> None:
         """Make the call, and add its results to ``values``."""
-        with drawing_from(self.generator_state):  # Take views, since the model may keep the tensors that it returns.
+        with drawing_from(self.generator_state), self._switches.applied():
+            # Take views, since the model may keep the tensors that it returns.
             tensors = self._call.make(lambda x: values[x] if type(x) is Slot else x, lambda x: x.view_as(x))
         if self.is_in_place:
             return
@@ -55,8 +60,26 @@ class Entry:
 class Tape:
     """The entries of one micro-batch, in their order."""
 
-    def __init__(self) -> None:
-        self.entries: list[Entry] = []
+    def __init__(self, entries: Iterable[Entry] = ()) -> None:
+        self.entries = list(entries)
+
+    def list_modules(self) -> list[nn.Module]:
+        return [module for entry in self.entries if (module := entry.find_module()) is not None]
+
+    def select(self, is_wanted: Callable[[Entry], bool]) -> Tape:
+        """Return the wanted entries that need no others. It is empty if another one writes into their tensors."""
+        selected = Tape()
+        lacking: set[Slot] = set()
+        for entry in self.entries:
+            if lacking.isdisjoint(entry.inputs) and is_wanted(entry):
+                selected.entries.append(entry)
+            elif entry.is_in_place and any(
+                slot not in lacking and (slot.initial is None or slot.requires_grad) for slot in entry.outputs
+            ):
+                return Tape()
+            else:
+                lacking.update(entry.outputs)
+        return selected
 
     def _copy_sums(self) -> dict[Slot, Tensor]:
         inputs = (slot for entry in self.entries for slot in entry.inputs)
@@ -76,10 +99,10 @@ class Tape:
                     slot.shape = tuple(values[slot].shape)
                     slot.requires_grad = values[slot].requires_grad
 
-    def recompute(self, loss: Slot, length: int) -> Tensor:
-        """Return the loss after the first ``length`` calls. The script's tensors stay as they are."""
+    def recompute(self, loss: Slot) -> Tensor:
+        """Return the loss. The script's tensors stay as they are."""
         values = self._copy_sums()
-        for entry in self.entries[:length]:
+        for entry in self.entries:
             entry.run(values)
         return values[loss]
 

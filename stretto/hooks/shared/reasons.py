@@ -47,6 +47,7 @@ class Cause(Message, Enum):
     CHANGES_WITH_MICRO_BATCHES = auto()
     MISMATCHED_MICRO_BATCHES = auto()
     UNEQUAL_INPUTS = auto()
+    INEXACT_TAKEOVER = auto()
     UNREDUCED_STEP = auto()
     DOUBTFUL_GRADIENTS = auto()
     EMPTY_BATCH = auto()

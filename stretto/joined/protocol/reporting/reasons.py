@@ -43,6 +43,10 @@ _SENTENCES: Final = {
         "the scripts had different inputs for the micro-batches of step {:,}. Their data may be random without a seed, "
         "or they may train by earlier losses, which each machine estimates"
     ),
+    Cause.INEXACT_TAKEOVER: (
+        "a machine has taken over micro-batches that it could not repeat exactly. The loop may change a global or a "
+        "config object between them"
+    ),
     Cause.UNREDUCED_STEP: "the optimizer of step {:,} used gradients that were not all-reduced",
     Cause.DOUBTFUL_GRADIENTS: "the gradients of machine {} were far out of line in several steps up to step {:,}",
     Cause.EMPTY_BATCH: "the loader has yielded None, with which Lightning alone may leave out a step",
