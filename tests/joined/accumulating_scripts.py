@@ -214,6 +214,17 @@ def samples_exports_and_deletes():
     assert living() is None
 
 
+def distilled():
+    frozen, model = Model().eval(), Model()
+    for number, _ in enumerate(train(model, (MICRO_BATCHES,) * 60)):
+        x, _ = draw()
+        with torch.no_grad():
+            if number % 50 == 49:
+                PRINTED.append(frozen(draw()[0]).argmax(2).sum().item())
+            y = frozen(x).argmax(2)
+        criterion(model(x), y).backward()
+
+
 def language_model():
     import transformers
 
@@ -342,6 +353,15 @@ def gan():
 
 
 # Loops that differ from the script alone
+
+
+def late_global_switch():
+    model = Model()
+    model.embed.register_forward_hook(lambda _, __, x: x * OPTIONS["factor"])
+    for turn, number in enumerate(train(model)):
+        OPTIONS["factor"] = 1 + number * (turn > 20)
+        x, y = draw()
+        criterion(model(x), y).backward()
 
 
 def much_noise():

@@ -48,6 +48,7 @@ def compare(join, loop, *, tolerance=1e-4, **arguments):
         "eval_mode",
         "counts_labels",
         "samples_exports_and_deletes",
+        "distilled",
         "language_model",
     ],
 )
@@ -92,6 +93,11 @@ def test_the_micro_batches_of_a_lost_machine_are_computed_in_the_same_step(join,
     assert "missed no sample" in said and backward > 0.7
 
 
+def test_a_takeover_that_cannot_reproduce_its_own_pass_withdraws_the_claim(join):
+    said = join("late_global_switch", *EXACT, file=FILE, fails_at=31).said
+    assert "could not repeat exactly" in said and CLAIM not in said
+
+
 def test_noise_does_not_depend_on_the_machine_that_computes_a_micro_batch(join):
     of_two = join("much_noise", *EXACT, file=FILE).saved(0)
     three = join("much_noise", *EXACT, file=FILE, machines=3)
@@ -117,7 +123,7 @@ def test_a_scheduler_that_follows_the_training_loss_gets_one_value_and_withdraws
 @pytest.mark.proof
 def test_data_workers_part_their_random_numbers_once_they_load_slices(join):
     ended = join("sliced_workers", *EXACT, file=FILE)
-    assert "sees only its own slices" in ended.said and "unless the loop decides by" in ended.said
+    assert "slice each batch" in ended.said
     first, second = (ended.saved(machine)["printed"] for machine in (0, 1))
     assert first[:2] == second[:2] and set(first[6:]).isdisjoint(second)
 

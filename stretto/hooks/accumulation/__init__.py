@@ -6,6 +6,7 @@ Every machine runs the whole loop. Three rules divide its work:
 2. The gradients are summed before the script reads one (``sums``).
 3. The forward pass of such a micro-batch is deferred, and the script gets *stand-ins* for its results. They are
    computed if the script needs them. After ``backward()``, single numbers are estimated instead (``micro_batch``).
+   A frozen teacher or encoder is deferred too (``frozen``).
 
 The first two give the script its own training. The third only saves time, so it yields to any doubt.
 

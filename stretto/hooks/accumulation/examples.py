@@ -30,6 +30,10 @@ def imitate(like: TensorExample, shape: Shape | None) -> Tensor:
     return x
 
 
+def make_template(stand_in: Tensor) -> Tensor:
+    return torch.empty((), dtype=stand_in.dtype, device=stand_in.device).expand(stand_in.shape)
+
+
 def scale(x: TensorExample, factor: float) -> TensorExample:
     """Return the example of a sum over so many times the elements."""
     return x if x.values is None or factor == 1 else x._replace(values=(x.values * factor).to(x.dtype))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
+from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
@@ -16,6 +17,7 @@ from ..shared.features import Feature
 from ..shared.torch_internals import before_each_compilation, has_hooks, has_parameters
 from . import graphs
 from .forward_state import ForwardState
+from .frozen.calls import FrozenCalls, make_now
 from .micro_batch import MicroBatch
 
 
@@ -34,9 +36,14 @@ class ForwardPasses:
 
     Args:
         begin: called when a micro-batch begins. It returns None while the loop is not shared.
+        frozen: gets the calls that need no gradients.
     """
 
-    def __init__(self, state: ForwardState, begin: Callable[[], MicroBatchPlace | None]) -> None:
+    def __init__(
+        self, state: ForwardState, begin: Callable[[], MicroBatchPlace | None], frozen: FrozenCalls | None = None
+    ) -> None:
+        self._frozen = frozen
+        self._in_training_mode = WeakSet[nn.Module]()  # The trained modules of the latest micro-batch.
         self._state = state
         self._begin = begin
         self._current: MicroBatch | None = None
@@ -54,6 +61,8 @@ class ForwardPasses:
     def _before_compilation(self) -> None:
         """The compiler fails on tracked tensors. A compiled function that gets one is compiled anew."""
         is_inside_module = self._state.is_busy or points.MODULE_CALL.is_running
+        if not is_inside_module and self._frozen is not None:
+            self._frozen.before_compilation()
         if not is_inside_module and self._current is not None and self._current.has_tracked:
             self._state.forbid("the script may pass the model's outputs to compiled code")
             self._current.hand_over()
@@ -69,10 +78,14 @@ class ForwardPasses:
             if not (module.training or has_tracked or self._trains_in_eval_mode):
                 self._has_evaluated = True
                 self._has_inspected |= _is_inspection(module, call)
-                return call.make()
+                return make_now(call)
             self._begin_micro_batch()
+        if self._frozen is not None and not (trains or has_tracked) and all(x.training for x in self._in_training_mode):
+            return self._frozen.on_call(module, call)
         if self._current is None or not (trains or has_tracked):
-            return call.make()
+            return make_now(call)
+        if trains and module.training:
+            self._in_training_mode.add(module)
         self._current.is_inspected |= _is_inspection(module, call)
         return self._current.on_call(call)
 
@@ -82,6 +95,7 @@ class ForwardPasses:
 
     def _begin_micro_batch(self) -> None:
         self._has_evaluated = self._has_inspected = False
+        self._in_training_mode.clear()
         if self._current is not None:
             self._current.end()
             self._current = None

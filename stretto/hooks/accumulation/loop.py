@@ -27,11 +27,14 @@ from ..shared.unrecorded import unrecorded
 from ..step.divisions import choose_division
 from .forward_passes import ForwardPasses, MicroBatchPlace
 from .forward_state import ForwardState
+from .frozen.calls import FrozenCalls
 from .sums import OpenSum
 from .takeover import Rehearsal
 
 _COMPARED_STEPS: Final = 8
 """The machines compare their inputs in so many first steps, and then once in so many. That waits for the device."""
+_COMPARED_WITH_FROZEN: Final = 64
+"""The outputs of a frozen module are inputs too, so each machine computes all of them in such a step."""
 
 
 class AccumulatingLoop:
@@ -43,7 +46,9 @@ class AccumulatingLoop:
         self._settings = settings
         self._controller = data.controller
         self._state = ForwardState(partial(CommonState, data.streams), data.shortcuts, say)
-        self._forwards = ForwardPasses(self._state, self._begin_micro_batch)
+        self._frozen = FrozenCalls(self._state, self._may_skip_frozen, say)
+        self._forwards = ForwardPasses(self._state, self._begin_micro_batch, self._frozen)
+        self._compared_interval = _COMPARED_STEPS
         self._reads = GradientReads(self._on_read)
         self._rehearsal = Rehearsal()
         self._sum: OpenSum | None = None
@@ -89,6 +94,7 @@ class AccumulatingLoop:
             return
         self._close_sum()
         self._forwards.before_update()
+        self._frozen.before_update()
         if self._sums:
             self._updates.append(self._sums)
             self._sums = []
@@ -109,6 +115,7 @@ class AccumulatingLoop:
     def _on_step(self) -> None:
         """Follow a script that has changed its accumulation."""
         self._passes_in_step = 0
+        self._compared_interval = _COMPARED_WITH_FROZEN if self._frozen.has_approved else _COMPARED_STEPS
         if self._expected is not None and len(counts := {sum(sums) for sums in self._updates}) == 1:
             self._expected = counts.pop()
 
@@ -123,10 +130,15 @@ class AccumulatingLoop:
         else:
             is_foreign = self._sum.skips_next
         seed = derive_seed(self._data.streams.seed_of_script, step, self._passes_in_step)
-        is_compared = step < _COMPARED_STEPS or not step % _COMPARED_STEPS
+        is_compared = step < _COMPARED_STEPS or not step % self._compared_interval
         is_rehearsed = self._rehearsal.is_due and not self._controller.orders.is_fast_forwarding
         is_first_own = not is_foreign and (self._sum is None or not self._sum.has_own)
         return MicroBatchPlace(self._passes_in_step, seed, is_foreign, is_compared, is_rehearsed or is_first_own)
+
+    def _may_skip_frozen(self) -> bool | None:
+        if (place := self._find_place()) is None or self._controller.orders.is_fast_forwarding:
+            return None
+        return place.is_foreign and not (place.is_compared or place.is_checked)
 
     def _begin_micro_batch(self) -> MicroBatchPlace | None:
         if (place := self._find_place()) is not None and not place.is_foreign:
@@ -139,6 +151,7 @@ class AccumulatingLoop:
         if self._is_alone or not (self._is_in_charge or self._expected):
             return proceed(*args, **kwargs)
         self._passes_in_step += 1
+        self._frozen.after_forward()
         is_shared = self._is_in_charge and not (self._rank.is_in_optimizer or self._forwards.is_inspected)
         if is_shared and is_ordinary(*args, **kwargs):
             return self._share_pass(proceed, args[0])

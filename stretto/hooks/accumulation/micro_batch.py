@@ -24,8 +24,9 @@ from ..data.seeded_generators import SeededGenerators
 from ..shared.torch_internals import has_saving_hooks, swap_contents
 from ..shared.unrecorded import unrecorded
 from . import graphs
-from .examples import estimate, imitate, keep_number, scale
+from .examples import estimate, imitate, keep_number, make_template, scale
 from .forward_state import ForwardState
+from .frozen.promises import disguised, fulfill
 from .randomness import drawing_from
 from .takeover import RecordedPass
 from .tape import Entry, Tape
@@ -116,11 +117,13 @@ class MicroBatch:
             self.compute()
         with released(tracked):
             if self.is_deferred and (name.startswith("new_") or name.endswith("_like") or name in LIKE_OTHER):
-                args, kwargs = map_leaves(lambda x: _make_template(x) if x is tracked[0] else x, (args, kwargs))
+                args, kwargs = map_leaves(lambda x: make_template(x) if x is tracked[0] else x, (args, kwargs))
             return function(*args, **kwargs)
 
     def on_call(self, call: Call) -> Any:
         self._calls += 1
+        if self._is_over or not self.is_deferred:
+            fulfill(call.leaves)
         if self._is_over:
             self.hand_over()
             return call.make()
@@ -135,18 +138,20 @@ class MicroBatch:
             with released(call.tracked):
                 return call.make()
 
-        signature = call.find_signature()
+        with disguised(call.leaves):
+            signature = call.find_signature()
+            sizes = call.find_sizes()
         self._signatures[signature] += 1
         key = hash((signature, self._signatures[signature]))
         if not self._state.may_track():
             return self._make_untracked(call, key)
-        example = self._state.examples.find(key, call.find_sizes(), is_module=call.module is not None)
+        example = self._state.examples.find(key, sizes, is_module=call.module is not None)
         if example is None:
             self.compute()
         lineage = Lineage([slot_of(x).lineage for x in call.tracked], call.sum_up_inputs() if self._is_compared else [])
         entry = Entry(call, key, lineage, self._state.draws.find_start(key), is_kept=self._tape is not None)
         if example is not None and self.is_deferred:
-            return self._defer(call, key, entry, example)
+            return self._defer(call, key, entry, example, sizes)
         return self._make(call, key, entry, is_known=example is not None)
 
     def _check(self, call: Call) -> None:
@@ -170,10 +175,10 @@ class MicroBatch:
             self._slots.append(slot)
             track(total, self, slot)
 
-    def _defer(self, call: Call, key: int, entry: Entry, example: Outputs) -> Any:
+    def _defer(self, call: Call, key: int, entry: Entry, example: Outputs, sizes: list[int] | None) -> Any:
         self._state.draws.advance(key, entry.generator_state)
         entry.examples = example.tensors
-        shapes = example.rules.predict(sizes := call.find_sizes())
+        shapes = example.rules.predict(sizes)
         if call.name == "sum" and sizes:
             entry.examples = [scale(one, max(sizes) / max([1, *example.sizes])) for one in entry.examples]
         if call.target is not None:
@@ -190,6 +195,7 @@ class MicroBatch:
         return result
 
     def _make(self, call: Call, key: int, entry: Entry, *, is_known: bool) -> Any:
+        fulfill(call.leaves)
         sizes = call.find_sizes() or []
         if not is_known:
             self._check_for_bypass(call)
@@ -251,6 +257,7 @@ class MicroBatch:
 
     def _make_untracked(self, call: Call, key: int | None = None) -> Any:
         """With a ``key``, the call draws the random numbers that it has drawn in an earlier start, with tracking."""
+        fulfill(call.leaves)
         if key is None:
             self.hand_over()
         if self._is_compared and self._calls == 1:
@@ -344,10 +351,6 @@ class MicroBatch:
     def end(self) -> None:
         """Call it when the next micro-batch begins."""
         self._is_over = True
-
-
-def _make_template(stand_in: Tensor) -> Tensor:
-    return torch.empty((), dtype=stand_in.dtype, device=stand_in.device).expand(stand_in.shape)
 
 
 def _settle(slot: Slot, value: Tensor) -> None:

@@ -28,6 +28,13 @@ class Switches:
         layers = () if module is None else walk_modules(module)
         self._layers = [(ref(layer), [*map(_read, _list_stores(layer))]) for layer in layers]
 
+    def digest(self) -> int:
+        """Return a hash of the values that may decide the shapes of the outputs, or whether a layer draws."""
+        items = (item for _, stores in self._layers for item in sorted(stores[0].items()))
+        return hash(
+            tuple((name, bool(x) if type(x) is float else repr(x)) for name, x in items if type(x) is not Tensor)
+        )
+
     @contextmanager
     def applied(self) -> Iterator[None]:
         """Inside, the layers have those values again."""

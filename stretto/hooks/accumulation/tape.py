@@ -11,8 +11,9 @@ from ..calls.outputs import TensorExample
 from ..calls.tape import RecordedCall
 from ..calls.tracked import Lineage, Slot, Tracked, released, slot_of
 from ..shared.errors import UsageError
-from ..shared.torch_internals import count_writes, swap_contents
+from ..shared.torch_internals import swap_contents
 from .examples import estimate
+from .frozen.promises import fulfill, watch_writes
 from .randomness import drawing_from
 from .switches import Switches
 
@@ -24,7 +25,7 @@ class Entry:
         self, call: Call, key: int, lineage: Lineage, generator_state: Tensor | None, *, is_kept: bool
     ) -> None:
         self._call = RecordedCall(call, lambda x: slot_of(x) if type(x) is Tracked else x)
-        self._writes = [(x, count_writes(x)) for x in call.other_tensors]
+        self._watches = [*map(watch_writes, call.other_tensors)]
         self._switches = Switches(call.module if is_kept else None)
         self.find_module = self._call.find_module
         self.key = key
@@ -40,10 +41,11 @@ class Entry:
     @property
     def is_unchanged(self) -> bool:
         """Whether the script has left its arguments as they were."""
-        return all(count_writes(x) == writes for x, writes in self._writes)
+        return all(is_unchanged() for is_unchanged in self._watches)
 
     def run(self, values: dict[Slot, Tensor]) -> None:
         """Make the call, and add its results to ``values``."""
+        fulfill(self._call.arguments)
         with drawing_from(self.generator_state), self._switches.applied():
             # Take views, since the model may keep the tensors that it returns.
             tensors = self._call.make(lambda x: values[x] if type(x) is Slot else x, lambda x: x.view_as(x))

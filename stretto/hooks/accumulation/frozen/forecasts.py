@@ -1,0 +1,82 @@
+"""Learns which calls without gradients do nothing but return tensors, and which shapes those have."""
+
+from __future__ import annotations
+
+from typing import Any, Final, NamedTuple
+
+import torch
+from torch import Tensor
+
+from ...calls.call import Call
+from ...calls.effects import read_effects
+from ...calls.outputs import Outputs, Shape, can_imitate
+from ...calls.trees import list_tensors, map_leaves
+from ...data.random_streams import describe_generators
+from ...shared.torch_internals import count_writes
+from ..examples import Examples
+from ..switches import Switches
+from .promises import disguised
+
+_MOVES: Final = ("to", "cpu", "cuda")
+
+
+class Forecast(NamedTuple):
+    """What a call will return. It can be deferred if its ``shapes`` are known."""
+
+    key: int
+    sizes: list[int] | None
+    switches: Switches
+    example: Outputs | None
+    shapes: list[Shape] | None
+
+
+class Forecasts:
+    """The examples of the frozen modules, and of what the script does with their outputs."""
+
+    def __init__(self) -> None:
+        self._examples = Examples()
+
+    def find(self, call: Call) -> Forecast:
+        switches = Switches(call.module)
+        with disguised(call.leaves):
+            rates = (bool(x) for x in call.leaves if type(x) is float)  # A dropout of zero draws nothing.
+            key = hash((call.find_signature(), switches.digest(), *rates))
+            sizes = call.find_sizes()
+        if (example := self._examples.find(key, sizes, is_module=call.module is not None)) is None:
+            return Forecast(key, sizes, switches, None, None)
+        shapes = [shape for shape in example.rules.predict(sizes) if shape is not None]
+        return Forecast(key, sizes, switches, example, shapes if len(shapes) == len(example.tensors) else None)
+
+    def make(self, call: Call, forecast: Forecast) -> tuple[Any, bool]:
+        """Return the result of a call without promises, and whether such a call can wait."""
+        before = _read_state(call) if forecast.example is None else None
+        result = call.make()
+        produced = result if call.target is None else call.target
+        if forecast.sizes is None or not can_imitate(produced):
+            return result, False
+        can_wait = not any(x.requires_grad for x in list_tensors(produced))
+        if can_wait and before is not None:
+            can_wait = before == _read_state(call) and _has_fixed_shapes(call)
+        self._examples.learn(forecast.key, Outputs(forecast.sizes, produced, lambda _: None), is_pure=can_wait)
+        return result, can_wait
+
+
+def _read_state(call: Call) -> object:
+    """Buffers include the statistics of batch norm, which a later evaluation reads."""
+    buffers = () if call.module is None else call.module.buffers()
+    writes = [count_writes(x) for x in (*call.other_tensors, *buffers) if x is not call.target]
+    return read_effects(call), writes, describe_generators()
+
+
+def _has_fixed_shapes(call: Call) -> bool:
+    """A function such as ``unique()`` fails without values. A module shows its shapes in each own micro-batch."""
+    if call.module is not None or call.name in _MOVES:
+        return True
+    try:
+        args, kwargs = map_leaves(
+            lambda x: torch.empty_like(x, device="meta") if isinstance(x, Tensor) else x, call.arguments
+        )
+        call.function(*args, **kwargs)
+    except Exception:
+        return False
+    return True
