@@ -117,7 +117,7 @@ EXACT = {
         collate_fn=longest_first,
     ),
     "ignored padding": lambda: Script(
-        lambda m, b: m(b.x).sum(0).square().mean(), lambda: nn.Linear(6, 6, False), collate_fn=pad
+        lambda m, b: m(b.x).sum(0).square().mean(), lambda: nn.Linear(6, 6, False), collate_fn=pad, batch=4
     ),
     "a random collator": lambda: Script(classify, collate_fn=hide_and_sort),
     "bags": lambda: Script(
@@ -159,7 +159,10 @@ WHOLE = {
     "a hook that rarely clips": (lambda: Script(classify, make_clipped), "do not add up"),
     "a model that uses its size": (lambda: with_model(lambda x: F.dropout(x) * len(x)), "do not add up"),
     "a fixed size in the model": (lambda: with_model(lambda x: x.view(BATCH, 5, 6), drop_last=True), "raises"),
-    "padding that counts": (lambda: Script(lambda m, b: errors(m, b)[-1].mean(), collate_fn=pad), "do not add up"),
+    "padding that counts": (
+        lambda: Script(lambda m, b: errors(m, b)[-1].mean(), collate_fn=pad, batch=4),
+        "do not add up",
+    ),
     "a sum in the model": (lambda: with_model(torch.sum, lambda m, b: m(b.x) / len(b.x)), "returns a sum"),
     "forward()": (lambda: Script(lambda m, b: m.forward(b.x).square().mean()), "weights outside"),
     "a table": (with_table, "into a table"),

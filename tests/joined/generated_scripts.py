@@ -348,6 +348,7 @@ class Fate:
     def __init__(self):
         self.calls = 0
         self.evaluated = 0
+        self.is_in_backward = False  # Stretto repeats calls there.
 
     def on_forward(self, _, __, inputs, outputs):
         if not torch.is_grad_enabled():
@@ -358,7 +359,7 @@ class Fate:
         factor = 1.0
         if (inputs["input_ids"][:, :2].sum(1) <= 1).any() and not T.is_linear:
             factor = torch.inf if T.precision == "scaled" else 1e4 if T.twist == "hard sample" else 1.0
-        if self.strikes():
+        if not self.is_in_backward and self.strikes():
             factor *= {"nan": torch.nan, "garbage": -1e4}.get(T.failure, 1.0)
         if T.twist == "further loss":
             outputs["loss"] += 0.1 * outputs["logits"].square().mean()
@@ -444,11 +445,15 @@ def plain(model):
             with torch.autocast("cpu", enabled=T.precision == "bfloat16"):
                 outputs = model(**batch)
                 loss = outputs["loss"] / T.accumulate
+                if T.is_sliced and T.loss.startswith("sum"):  # A model that returns a sum gets no slices.
+                    loss = LOSSES[T.loss](outputs["logits"], batch["labels"]) / T.accumulate
                 if T.habit == "has own loss":
                     loss += 0.1 * outputs["logits"].mean(0).square().mean()
             if T.habit == "prints first":
                 assert loss.item() >= 0
+            FATE.is_in_backward = True
             scaler.scale(loss).backward(retain_graph=T.habit == "retains graphs")
+            FATE.is_in_backward = False
             read_loss(loss)
             if T.habit == "prints":
                 assert loss.item() >= 0 and (outputs["logits"].argmax(2) == batch["labels"]).float().mean() <= 1

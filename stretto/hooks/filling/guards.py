@@ -51,24 +51,25 @@ class Guards:
         self._reads = ReadCounter()
         self._examined: list[Tensor] = []
 
-    def follow(self, name: str, args: Any, result: Any) -> Any:
-        """Return the result that the script gets of an operation."""
+    def follow(self, name: str, args: Any, result: Any, has_tokens: Callable[[], bool]) -> Any:
+        """Return the result that the script gets of an operation. A mean over no token is NaN only in its slice."""
         if name in _FINITENESS and args[0].is_floating_point():
             self._examined.append(args[0].detach())
         if name != READ:
             return result
-        if (key := self._reads.identify(result)) in self._usual and (agreed := self._agree(key, result)) is not result:
+        key = self._reads.identify(result)
+        if key in self._usual and (agreed := self._agree(key, result, has_tokens)) is not result:
             args[0].data.fill_(result := agreed)
         self._examined = []
         return result
 
-    def _agree(self, key: object, own: float) -> float:
+    def _agree(self, key: object, own: float, has_tokens: Callable[[], bool]) -> float:
         if isinstance(own, bool):
             is_unusual = own != self._usual[key]
             is_not_finite = is_unusual and not all(x.isfinite().all() for x in self._examined)
         else:
             is_unusual = is_not_finite = not math.isfinite(own)
-        texts = self._gather(f"guard {key}", json.dumps([own, is_not_finite] if is_unusual else None))
+        texts = self._gather(f"guard {key}", json.dumps([own, is_not_finite and has_tokens()] if is_unusual else None))
         unusual = [*filter(None, map(json.loads, texts))]
         if len(unusual) in (0, len(texts)):
             return own

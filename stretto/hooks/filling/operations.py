@@ -55,7 +55,7 @@ class LoopOperations(TorchDispatchMode):
         self._layout = layout
         self._fill = fill
         self._guards = guards
-        self._counts_tokens = has_masks and not fill.is_even
+        self._counts_tokens = has_masks and (guards is not None or not fill.is_even)
         self._draws = Counter[object]()
         self._counts: list[tuple[Tensor, Tensor]] = []  # Of the filled batch, and of its slice.
         self._entered: ExitStack | None = None
@@ -97,7 +97,10 @@ class LoopOperations(TorchDispatchMode):
             result.copy_(Rows(result.ndim).take(result, self._fill.size, self._fill.sources))
         if self._counts_tokens and (found := identify_count(name, args, result)):
             self._count(name, args, *found)
-        return result if self._guards is None else self._guards.follow(name, args, result)
+        return result if self._guards is None else self._guards.follow(name, args, result, self._has_tokens)
+
+    def _has_tokens(self) -> bool:
+        return all(own for _, own in self._counts)
 
     def _count(self, name: str, args: Any, key: object, counted: Tensor) -> None:
         if (rows := self._layout.counts.get(key)) is None or not rows.fits(counted, self._fill.size):

@@ -24,7 +24,7 @@ from ..filling.layouts import Layout, fill_up
 from ..filling.loop import Filling
 from ..filling.rows import Fill
 from ..intercept.tensors import enter_dispatch_mode
-from ..shared.torch_internals import NormBase, count_hooked, has_process_group, without_dispatch_modes
+from ..shared.torch_internals import NormBase, has_backward_hooks, has_process_group, without_dispatch_modes
 from .constant_noise import ConstantNoise, CopiedGenerators
 from .trial_slices import TrialSlices
 
@@ -79,8 +79,8 @@ class GradientComparison:
         if any(x.grad_fn is not None for x in self._forward.older_tensors):
             raise RepeatError("its loss takes a value from an attribute of the model, or from a hook")
         for module in self._forward.modules:
-            if count_hooked(module):
-                raise RepeatError(f"{type(module).__name__} has hooks, which a repeated call would run")
+            if any(map(has_backward_hooks, module.modules())):  # Opacus and K-FAC collect gradients with those.
+                raise RepeatError(f"{type(module).__name__} has backward hooks, which a repeated call would run")
             is_trained = any(p.requires_grad for p in nn.Module.parameters(module))
             if has_process_group() and is_trained and _may_communicate(module):
                 raise RepeatError(f"{type(module).__name__} may communicate with other ranks")

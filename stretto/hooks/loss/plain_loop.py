@@ -66,7 +66,7 @@ class PlainLoop:
 
     def on_filled_batch(self, current: Pass, fill: Fill, findings: Findings, doubt: Callable[[str], None]) -> None:
         def on_overruled(is_not_finite: bool) -> None:
-            if not is_not_finite or findings.has_masks:  # (a mean over no token is NaN only in its slice)
+            if not is_not_finite or (findings.has_masks and findings.has_inner_terms):  # (it may have had no token)
                 doubt("its loop decides by a value that has differed among the slices of a batch")
 
         findings.has_filled = True

@@ -163,7 +163,11 @@ def outside_dispatcher() -> Iterator[None]:
 
 def has_hooks(module: nn.Module) -> bool:
     """Return whether a hook sees the outputs of this module, or their gradients."""
-    return bool(module._forward_hooks or module._backward_hooks or module._backward_pre_hooks)
+    return bool(module._forward_hooks) or has_backward_hooks(module)
+
+
+def has_backward_hooks(module: nn.Module) -> bool:
+    return bool(module._backward_hooks or module._backward_pre_hooks)
 
 
 def norm_all(tensors: list[Tensor], dtype: torch.dtype) -> list[Tensor]:

@@ -1,0 +1,65 @@
+"""A sliced loop prints numbers of the right size, and "It matches" is said only of the script's own model."""
+
+import math
+import re
+import sys
+from dataclasses import replace
+
+import generated_loops
+import pytest
+import torch
+from support import forked
+from test_generated_trainings import SEEDS
+from test_joined_runs import join as join
+
+pytestmark = [pytest.mark.network, pytest.mark.slow]
+
+
+@pytest.fixture
+def check(join, monkeypatch):
+    """The run is the default one, but never leaves its slices for being slow."""
+    monkeypatch.delenv("_STRETTO_KEEP_MACHINES")
+    monkeypatch.setattr("stretto.joined.protocol.trade_offs._FEW_SECONDS", math.inf)
+    monkeypatch.setattr("stretto.joined.protocol.sync.choosing.prefers_apart", lambda *_: False)
+
+    def run(seed=0, **changes):
+        print(loop := replace(generated_loops.draw(seed), **changes))
+        file = generated_loops.__file__
+        words = [sys.executable, file, str(seed), "alone", *(f"{name}={x!r}" for name, x in changes.items())]
+        assert forked.ForkedPopen(words).wait() == 0
+        ended = join(str(seed), "--divide=auto", file=file, **changes | {"machines": loop.machines})
+        assert ended.code == 0
+        alone, joined = (
+            torch.load("alone.pt"),
+            ended.saved(re.search(r"the result is that of machine (\d)", ended.said)[1]),
+        )
+        is_harmless = set(loop.habits) <= set(generated_loops.HARMLESS)
+        if is_harmless:
+            assert "slice each batch" in ended.said and "It matches" in ended.said
+            assert loop.failure or joined["rows"] < alone["rows"]
+        if "It matches" in ended.said:
+            assert (joined["weights"] - alone["weights"]).abs().max() < 1e-4
+            for printed, true in zip(joined["printed"], alone["printed"], strict=True):
+                assert printed["samples"] == true["samples"]
+                assert printed["evaluated"] == pytest.approx(true["evaluated"], rel=1e-4)
+                assert printed["loss"] == pytest.approx(true["loss"], rel=0.05)
+                assert printed["accuracy"] == pytest.approx(true["accuracy"], abs=0.2)
+        return ended.said
+
+    return run
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_loop_prints_and_trains_as_it_does_alone_or_gets_no_claim(check, seed, record_property):
+    said = check(seed)
+    record_property("outcome", ("slice each batch" in said, "It matches" in said))
+
+
+def test_all_machines_skip_the_batch_that_one_skips_and_evaluate_all_samples(check):
+    check(habits=("skips", "evaluates on its loader"), workers=2)
+
+
+def test_a_table_that_each_machine_has_made_of_its_own_slices_ends_them(check):
+    said = check(habits=("table from a list",))
+    assert "differs by machine" in said and "It matches" not in said
