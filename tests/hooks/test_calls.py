@@ -15,11 +15,11 @@ from stretto.hooks.accumulation.micro_batch import MicroBatch
 from stretto.hooks.calls.call import Call
 from stretto.hooks.calls.effects import find_changes, read_effects
 from stretto.hooks.calls.outputs import Outputs
+from stretto.hooks.calls.recording import Recording
 from stretto.hooks.calls.tape import RecordedCall
 from stretto.hooks.calls.trees import leaves, map_leaves
 from stretto.hooks.shared.errors import UsageError
 from stretto.hooks.shared.shortcut_use import Shortcuts
-from stretto.hooks.takeover.recording import Recording
 
 Pair = namedtuple("Pair", "first second")
 
@@ -92,7 +92,7 @@ def test_the_recording_of_a_slice_computes_the_loss_of_a_whole_batch():
     model, whole = nn.Linear(3, 1), torch.randn(8, 3)
     with patches_are_undone():
         recording = Recording([x := whole[:4]])
-        forward = recording.finish(model(x).square().sum() / len(x))
+        forward = recording.find_pass(model(x).square().sum() / len(x))
         recording.close()
         torch.testing.assert_close(forward.run([whole], follows_sizes=True), model(whole).square().mean())
 

@@ -24,6 +24,7 @@ from support.sliced_losses import (
     tag,
 )
 from torch import nn
+from torch.utils.data import default_collate
 
 UNFILLED = {
     "tokens counted in Python": "tokens cannot be found",
@@ -99,7 +100,23 @@ def tag_inside(x, tokens):
     return {"loss": F.cross_entropy(x.mT, tokens), "logits": x}
 
 
+def evaluate_with_mask(m, b):
+    with torch.no_grad():
+        m(torch.linspace(0, 1, b.x.numel()).view(b.x.shape), torch.ones(len(b.x), 1, 1))
+    return m(b.x, torch.ones(len(b.x), 1, 1)).square().mean()
+
+
 EXACT = {
+    "an evaluation with a constant mask": lambda: with_model(torch.mul, evaluate_with_mask),
+    "a list of lengths": lambda: with_model(
+        lambda x, lengths: x.sum(1) / torch.tensor(lengths)[:, None],
+        lambda m, b: F.cross_entropy(m(b.x, b.lengths), b.y),
+        collate_fn=lambda some: default_collate(some) | {"lengths": [int(one["mask"].sum()) for one in some]},
+    ),
+    "a condition that is dropped": lambda: with_model(
+        lambda x, y: x if y is None else x * y[:, None, None],
+        lambda m, b: m(b.x, None if b.step == 4 else b.y).square().mean(),
+    ),
     "a fixed batch size": lambda: Script(lambda m, b: m(b.x).view(BATCH, -1).logsumexp(1).mean(), drop_last=True),
     "a check of the size": lambda: Script(lambda m, b: classify(m, b) if len(b.x) == BATCH else []),
     "the length beneath the sum": lambda: Script(lambda m, b: (errors(m, b) / len(b.x)).sum()),
@@ -134,9 +151,9 @@ def test_these_loops_keep_their_gradients_and_the_claim(name):
     assert_sliced_exactly(EXACT[name](), fills=True)
 
 
-def make_clipped():
+def make_clipped(limit=5):
     model = nn.Linear(6, 6)
-    model.bias.register_hook(lambda gradient: gradient.clamp(-5, 5))
+    model.bias.register_hook(lambda gradient: gradient.clamp(-limit, limit))
     return model
 
 
@@ -156,6 +173,13 @@ def with_kept_activation():
 
 
 WHOLE = {
+    "a hook that always clips": (lambda: Script(classify, lambda: make_clipped(0.01)), "do not add up"),
+    "a count in the batch": (
+        lambda: Script(
+            lambda m, b: classify(m, b) * b.n, collate_fn=lambda some: default_collate(some) | {"n": len(some)}
+        ),
+        "returns a number",
+    ),
     "a hook that rarely clips": (lambda: Script(classify, make_clipped), "do not add up"),
     "a model that uses its size": (lambda: with_model(lambda x: F.dropout(x) * len(x)), "do not add up"),
     "a fixed size in the model": (lambda: with_model(lambda x: x.view(BATCH, 5, 6), drop_last=True), "raises"),
@@ -202,6 +226,24 @@ def test_a_later_comparison_ends_the_slices():
 def test_what_cannot_be_compared_gets_slices_but_no_claim(script, reason):
     machine = Machine(script(), 0, fills=True)
     assert machine.slices[2] and reason in machine.deviation.details[0]
+
+
+def test_occasional_mixup_gets_no_claim_and_ends_the_slices():
+    script = Script(lambda m, b: m(b.x if b.step % 5 else b.x + b.x.roll(1, 0)).square().mean(), batch=8, steps=13)
+    machine = Machine(script, 0, fills=True)
+    assert machine.deviation.is_doubt and machine.slices[9] and set(machine.slices[10:]) == {None}
+
+
+def test_a_model_that_counts_in_an_object_is_not_called_again():
+    class Schedule:
+        calls = 0
+
+        def __call__(self, x):
+            self.calls += 1
+            return x
+
+    machine = Machine(with_model(schedule := Schedule()), 0, fills=True)
+    assert schedule.calls == 6 and "changes Model.inner" in machine.deviation.details[0]
 
 
 def test_the_noise_of_a_loop_fits_the_repeated_outputs():

@@ -27,7 +27,7 @@ def update(optimizer, outputs, targets):
     optimizer.step()
 
 
-def fixed_batch_size(writes_settings=False):
+def distinct_samples(writes_settings=False):
     """It insists on a new output folder, and would resume from any weights that it finds."""
     output = Path(f"out-{MACHINE}")
     assert not output.exists()
@@ -37,7 +37,8 @@ def fixed_batch_size(writes_settings=False):
     model, optimizer, loader = set_up()
     assert not Path(f"last-{MACHINE}").exists()
     for x in loader:
-        update(optimizer, model(x), x[:, :1].reshape(BATCH, 1))
+        assert len(x.unique(dim=0)) == BATCH
+        update(optimizer, model(x), x[:, :1])
         torch.save(model.state_dict(), f"partial-{MACHINE}")
         Path(f"partial-{MACHINE}").replace(f"last-{MACHINE}")
     torch.save({"weights": model.state_dict()}, f"{MACHINE}.pt")
@@ -49,7 +50,8 @@ def fixed_paths():
     assert torch.load("model.pt") == Path("step").read_text() == Path("rotated").read_text() == "earlier"
     model, optimizer, loader = set_up()
     for step, x in enumerate(loader):
-        update(optimizer, model(x), x[:, :1].reshape(BATCH, 1))
+        assert len(x.unique(dim=0)) == BATCH
+        update(optimizer, model(x), x[:, :1])
         if step:  # (by now, all copies have read them)
             torch.save(step, "model.pt")
             Path("step").write_text(str(step))

@@ -94,14 +94,15 @@ def plain(interrupts=False):
 
 
 def sliced(least="1", after_epoch=""):
-    """Prints the size of each batch, and fails on those with fewer than the ``least`` samples."""
+    """Prints the distinct samples of each batch, and fails on those with fewer than the ``least`` samples."""
     model = Model(4, 4)
     optimizer = torch.optim.SGD(model.parameters())
     loader = DataLoader(samples(16 * 100), 16)
     for _ in range(3):
         for batch in loader:
-            print(f"a batch of {len(batch['x'])}.", flush=True)
-            assert len(batch["x"]) >= int(least)
+            size = len(batch["x"].unique(dim=0))
+            print(f"a batch of {size}.", flush=True)
+            assert size >= int(least)
             optimizer.zero_grad()
             model(**batch)["loss"].backward()
             optimizer.step()

@@ -24,17 +24,17 @@ def run(join):
 @pytest.mark.parametrize(("writes_settings", "options"), [(False, ["--restarts=0"]), (True, [])])
 def test_a_script_that_fails_on_slices_gets_its_own_model_from_one_machine(run, monkeypatch, writes_settings, options):
     monkeypatch.delenv("_STRETTO_KEEP_MACHINES")
-    ended = run("fixed_batch_size", *options, writes_settings=writes_settings)
+    ended = run("distinct_samples", *options, writes_settings=writes_settings)
     assert ended.code == 0 and "repeats its first steps" in ended.said and "It matches" in ended.said
     assert ("start once more" in ended.said) == writes_settings and "the last training" not in ended.said
     assert list(Path().glob(".before-restart/*/first-start/last-0"))
     trainer = re.search(r"machine (\d) trains alone, since", ended.said)[1]
-    assert forked.ForkedPopen([sys.executable, SCRIPTS, "fixed_batch_size", "alone"]).wait() == 0
+    assert forked.ForkedPopen([sys.executable, SCRIPTS, "distinct_samples", "alone"]).wait() == 0
     torch.testing.assert_close(ended.saved(trainer), ended.saved("alone"))
 
 
 def test_a_script_that_fails_on_slices_takes_turns_if_all_machines_must_train(run):
-    ended = run("fixed_batch_size")
+    ended = run("distinct_samples")
     assert ended.code == 0 and "the machines take turns" in ended.said
     assert ended.has_one_model() and "missed no sample" in ended.said
 
@@ -61,16 +61,13 @@ def test_a_loop_that_only_exits_inside_an_epoch_ends_with_one_model(run):
     assert "all machines have the final model" in run("ends_inside_epoch", "--divide=steps", saves=False).said
 
 
-@pytest.mark.parametrize(
-    ("what", "has_batch_norm", "choice"),
-    [("samples", False, "learning rates"), ("samples", True, "learning rates"), ("losses", False, "factors")],
-)
-def test_a_loop_that_decides_by_its_slices_is_told_so_and_gets_no_claim(run, what, has_batch_norm, choice):
-    said = run("decides_by", what=what, has_batch_norm=has_batch_norm).said
-    assert f"will not be that of one machine: the scripts chose different {choice}" in said and CLAIM not in said
+@pytest.mark.parametrize("has_batch_norm", [False, True])
+def test_a_loop_that_decides_by_its_slices_is_told_so_and_gets_no_claim(run, has_batch_norm):
+    said = run("decides_by", what="losses", has_batch_norm=has_batch_norm).said
+    assert "will not be that of one machine: the scripts chose different factors" in said and CLAIM not in said
 
 
-@pytest.mark.parametrize(("loop", "arguments"), [("decides_by", {"what": "steps"}), ("workers_by_machine", {})])
+@pytest.mark.parametrize(("loop", "arguments"), [("decides_by", {"what": "samples"}), ("workers_by_machine", {})])
 def test_slices_keep_the_weights_of_the_script_alone(run, loop, arguments):
     ended = run(loop, **arguments)
     words = [sys.executable, SCRIPTS, loop, "alone", *(f"{name}={value!r}" for name, value in arguments.items())]

@@ -43,7 +43,7 @@ def train(fault, machine, accumulate=1, at=50):
             if step == at:
                 assert fault != "own", "a bug of the script"
                 assert fault != "test" or innermost_dispatch_mode() is None
-                assert fault != "slice" or len(x) == 8
+                assert fault != "slice" or len(x.unique(dim=0)) == 8
                 assert fault != "class" or type(output) is torch.Tensor
                 if fault == "placeholder" and number % accumulate == 1:
                     torch.jit.script(doubled)(output)
@@ -53,7 +53,7 @@ def train(fault, machine, accumulate=1, at=50):
                 step += 1
                 if fault == "placeholder" and step > at:
                     wait_for_return(machine)
-        assert fault != "epoch" or len(labels) == len(loader.dataset)
+        assert fault != "epoch" or len(set(labels)) == len(loader.dataset)
         if fault == "own at the end" and not epoch:
             best = copy.deepcopy(model.state_dict())
     torch.save(model.state_dict(), f"{machine}.pt")

@@ -14,6 +14,7 @@ from typing import Any, Final, TypeVar
 import torch
 from torch import Tensor, nn
 
+from ..shared.counters import read_counters
 from ..shared.optional_numpy import HAS_NUMPY, np
 from ..shared.parts import fingerprint
 from ..shared.torch_internals import NormBase, count_writes, own_buffers, own_parameters
@@ -97,3 +98,7 @@ def _describe(value: Any, _: int) -> Iterator[object]:
         yield repr(value.get_state())
     elif type(value) in (int, float):
         yield repr(value)
+    elif HAS_NUMPY and isinstance(value, np.ndarray):
+        yield value.flat[:SAMPLE_NUMEL].tobytes()
+    elif not isinstance(value, (nn.Module, type)):  # such as a schedule with a counter
+        yield from read_counters(value).items()

@@ -8,17 +8,35 @@ from dataclasses import dataclass, field
 from numbers import Integral, Real
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from ..shared.generator_states import GeneratorStates
 from .module_state import ModuleState, keeping_attributes
 from .outputs import list_sizes
 from .tape import RecordedCall
-from .trees import leaves
+from .trees import leaves, list_children
 
 
 class RepeatError(ValueError):
     """The calls cannot be repeated. The message is a clause that says why."""
+
+
+def list_inputs(batch: Any) -> list[Any]:
+    """Return its tensors, and its lists of numbers or texts."""
+    is_list = isinstance(batch, (list, tuple)) and all(isinstance(x, (Real, str)) for x in batch)
+    if isinstance(batch, Tensor) or (is_list and batch):
+        return [batch]
+    return [x for _, child in list_children(batch) or () for x in list_inputs(child)]
+
+
+def list_devices(inputs: Sequence[Any]) -> list[torch.device | None]:
+    return [x.device if isinstance(x, Tensor) else None for x in inputs]
+
+
+def copy_inputs(inputs: Sequence[Any], devices: Sequence[torch.device | None]) -> list[Any]:
+    pairs = zip(inputs, devices, strict=True)
+    return [x[:] if device is None else x.detach().to(device, copy=True) for x, device in pairs]
 
 
 class Variable:
@@ -32,11 +50,11 @@ class Variable:
         self._requires_grad = requires_grad
         self._kind = kind
 
-    def look_up(self, values: Mapping[int, Tensor]) -> Any:
+    def look_up(self, values: Mapping[int, Any]) -> Any:
         x = values[self.number]
         if self._kind is not None:
             return self._kind(x.item())
-        if x.requires_grad != self._requires_grad:
+        if isinstance(x, Tensor) and x.requires_grad != self._requires_grad:
             raise RepeatError("its loop has a call that cannot be recorded, such as that of a custom Function")
         return x
 
@@ -110,13 +128,13 @@ class ForwardPass:
             generators.restore()
 
     def run(
-        self, batch: Sequence[Tensor], *, follows_sizes: bool, prepare: Callable[[Statement], None] = lambda _: None
+        self, batch: Sequence[Any], *, follows_sizes: bool, prepare: Callable[[Statement], None] = lambda _: None
     ) -> Tensor:
         """Return the loss. With ``follows_sizes``, a number that was a size of the batch is taken for ``len(x)``."""
         values = dict(enumerate(batch))
         sizes: dict[int, int] = {}
         for shape, x in zip(self._shapes, batch, strict=True):
-            pairs = zip(list_sizes(shape), list_sizes(x.shape), strict=True)
+            pairs = zip(list_sizes(shape), list_sizes(getattr(x, "shape", ())), strict=True)
             sizes |= {old: new for old, new in pairs if old != new and follows_sizes}
 
         def fill(x: Any) -> Any:

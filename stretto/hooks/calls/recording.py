@@ -16,16 +16,17 @@ from ..intercept import points
 from ..intercept.patch import Function
 from ..shared.features import Feature
 from ..shared.generator_states import GeneratorStates
-from ..shared.torch_internals import count_writes, remove_function_mode, without_modes
+from ..shared.torch_internals import count_writes, has_parameters, remove_function_mode, without_modes
 from ..shared.unrecorded import unrecorded
 from .call import Call
 from .effects import find_changes, read_effects
 from .forward_pass import ForwardPass, RepeatError, Statement, Variable
 from .module_state import ModuleState, is_copied
 from .tape import RecordedCall
-from .trees import list_tensors
+from .trees import list_children, list_tensors
 
 _MOST_STATEMENTS: Final = 5000
+_MOST_UNTRAINED: Final = 8
 _READS: Final = frozenset({"item", "__float__", "__int__", "tolist", "numpy", "__array__"})
 
 
@@ -36,9 +37,11 @@ class Recording(TorchFunctionMode):
         is_paused: whether the calls are those of a backward pass, an optimizer or Stretto.
     """
 
-    def __init__(self, batch: Sequence[Tensor]) -> None:
+    def __init__(self, batch: Sequence[Any]) -> None:
         super().__init__()
-        self._shapes = [() if x.is_nested else tuple(x.shape) for x in batch]
+        self._shapes = [tuple(x.shape) if isinstance(x, Tensor) and not x.is_nested else () for x in batch]
+        self._lists = [(x, x[:], Variable(number)) for number, x in enumerate(batch) if not isinstance(x, Tensor)]
+        self._evaluations = 0
         self._numbers: Any = WeakIdKeyDictionary()
         self._counter = count()
         self._number(batch)
@@ -67,6 +70,8 @@ class Recording(TorchFunctionMode):
     def _record(self, call: Call) -> Any:
         self._thread = None
         try:
+            if self._is_evaluation(call):
+                return call.make()
             with without_modes(), unrecorded:
                 statement = self._describe(call)
                 before = read_effects(call, is_ignored=_is_harmless)
@@ -82,9 +87,18 @@ class Recording(TorchFunctionMode):
         finally:
             self._thread = get_ident()
 
+    def _is_evaluation(self, call: Call) -> bool:
+        """Its recording would keep all its batches. The first such calls may be those of a teacher."""
+        is_model = call.module is not None and has_parameters(call.module)
+        is_untrained = not call.has_gradients or (call.module is not None and not call.module.training)
+        self._evaluations += is_model and is_untrained
+        return is_untrained and self._evaluations > _MOST_UNTRAINED
+
     def _describe(self, call: Call) -> Statement | None:
         try:
-            recorded = RecordedCall(call, self._find_variable)
+            args, kwargs = call.arguments
+            arguments = tuple(map(self._find_list, args)), {name: self._find_list(x) for name, x in kwargs.items()}
+            recorded = RecordedCall(Call(call.function, *arguments, call.module), self._find_variable)
         except Exception:  # (a container of the script may refuse to be copied)
             return None
         changed = call.leaves[0] if call.name in ("register_hook", "__set__") else call.target
@@ -106,11 +120,15 @@ class Recording(TorchFunctionMode):
         if statement.outputs or statement.targets:
             self._statements.append(statement)
 
-    def _number(self, tensors: Sequence[Tensor]) -> list[int]:
+    def _number(self, tensors: Sequence[Any]) -> list[int]:
         numbers = [next(self._counter) for _ in tensors]
         for x, number in zip(tensors, numbers, strict=True):
-            self._numbers[x] = number
+            if isinstance(x, Tensor):
+                self._numbers[x] = number
         return numbers
+
+    def _find_list(self, x: Any) -> Any:
+        return next((variable for own, items, variable in self._lists if x is own and x == items), x)
 
     def _find_variable(self, x: Any) -> Any:
         if type(x) in (int, float) and x in self._counts:
@@ -139,4 +157,6 @@ class Recording(TorchFunctionMode):
 
 def _is_harmless(value: object) -> bool:
     """A repeated call changes only copies, or replaces an activation that the model keeps."""
-    return is_copied(value) or getattr(value, "grad_fn", None) is not None
+    if isinstance(value, Tensor):
+        return is_copied(value) or value.grad_fn is not None
+    return is_copied(value) and all(list_children(child) is None for _, child in list_children(value) or ())

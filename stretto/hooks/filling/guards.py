@@ -16,7 +16,13 @@ from torch import Tensor
 
 READ: Final = "local_scalar_dense"
 """The operation behind ``item()``, ``float()`` and ``bool()``."""
-_FINITENESS: Final = ("isnan", "isinf", "eq", "ne")
+
+
+def is_check(name: str, args: Any) -> bool:
+    """Return whether an operation tests that values are finite, or compares a loss. Other branches stay as they are."""
+    if name in ("lt", "le", "gt", "ge"):
+        return bool(args[0].requires_grad and not args[0].ndim)
+    return name in ("isnan", "isinf") or (name in ("eq", "ne") and args[0] is args[1])
 
 
 class ReadCounter:
@@ -35,6 +41,7 @@ class Guards:
 
     Args:
         usual: the reads that the machines compare, each with the value that it had in the tested steps.
+        fraction: this machine's part of the batch.
         gather: returns the texts of all machines at a place.
         on_overruled: called if the machines have differed, with whether a value that is not finite was the cause.
     """
@@ -42,36 +49,50 @@ class Guards:
     def __init__(
         self,
         usual: Mapping[object, float],
+        fraction: float,
         gather: Callable[[str, str], list[str]],
         on_overruled: Callable[[bool], None],
     ) -> None:
         self._usual = usual
+        self._fraction = fraction
         self._gather = gather
+        self._mean: tuple[Tensor, float, float] | None = None  # A loss, its own value, and that of all machines.
         self._on_overruled = on_overruled
         self._reads = ReadCounter()
         self._examined: list[Tensor] = []
 
     def follow(self, name: str, args: Any, result: Any, has_tokens: Callable[[], bool]) -> Any:
         """Return the result that the script gets of an operation. A mean over no token is NaN only in its slice."""
-        if name in _FINITENESS and args[0].is_floating_point():
+        if is_check(name, args):
             self._examined.append(args[0].detach())
         if name != READ:
             return result
+        x = args[0]
         key = self._reads.identify(result)
-        if key in self._usual and (agreed := self._agree(key, result, has_tokens)) is not result:
-            args[0].data.fill_(result := agreed)
-        self._examined = []
+        examined, self._examined = self._examined, []
+        if key in self._usual and isinstance(result, bool) and examined:
+            is_unusual = result != self._usual[key]
+            is_broken = is_unusual and not all(one.isfinite().all() for one in examined) and has_tokens()
+            x.data.fill_(result := self._vote(key, result, is_broken=is_broken))
+        elif key in self._usual and isinstance(result, float):
+            self._mean = x, result, self._average(key, result, has_tokens=has_tokens())
+        if self._mean is not None and x.data_ptr() == self._mean[0].data_ptr() and repr(result) == repr(self._mean[1]):
+            return self._mean[2]
         return result
 
-    def _agree(self, key: object, own: float, has_tokens: Callable[[], bool]) -> float:
-        if isinstance(own, bool):
-            is_unusual = own != self._usual[key]
-            is_not_finite = is_unusual and not all(x.isfinite().all() for x in self._examined)
-        else:
-            is_unusual = is_not_finite = not math.isfinite(own)
-        texts = self._gather(f"guard {key}", json.dumps([own, is_not_finite and has_tokens()] if is_unusual else None))
-        unusual = [*filter(None, map(json.loads, texts))]
-        if len(unusual) in (0, len(texts)):
+    def _exchange(self, key: object, *own: Any) -> list[Any]:
+        return [*map(json.loads, self._gather(f"guard {key}", json.dumps(own)))] or [own]
+
+    def _vote(self, key: object, own: bool, *, is_broken: bool) -> bool:
+        """Any machine's unusual answer holds for all."""
+        answers, are_broken = zip(*self._exchange(key, own, is_broken), strict=True)
+        if len(set(answers)) == 1:
             return own
-        self._on_overruled(any(is_not_finite for _, is_not_finite in unusual))
-        return own if is_unusual else unusual[0][0]
+        self._on_overruled(any(are_broken))
+        return not self._usual[key]
+
+    def _average(self, key: object, own: float, *, has_tokens: bool) -> float:
+        parts = [part for part in self._exchange(key, own, self._fraction * has_tokens) if part[1]]
+        if len({math.isfinite(value) for value, _ in parts}) > 1:
+            self._on_overruled(True)
+        return sum(value * weight for value, weight in parts) / sum(weight for _, weight in parts) if parts else own

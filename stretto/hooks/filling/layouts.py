@@ -47,7 +47,7 @@ def has_rows(layout: Layout) -> bool:
 
 def fits(layout: Layout, tree: Any, samples: int) -> bool:
     if isinstance(layout, Rows):
-        return layout.fits(tree, samples)
+        return tree is None or layout.fits(tree, samples)  # (a loop may drop its condition now and then)
     children = list_children(tree)
     if isinstance(layout, bool):
         return children is None and layout == isinstance(tree, Tensor)
@@ -58,7 +58,7 @@ def fits(layout: Layout, tree: Any, samples: int) -> bool:
 
 def list_rows(layout: Layout, tree: Any) -> Iterator[tuple[Rows, Any]]:
     """Yield the parts of a fitting tree that have samples."""
-    if isinstance(layout, Rows):
+    if isinstance(layout, Rows) and tree is not None:
         yield layout, tree
     elif isinstance(layout, dict):
         for key, child in list_children(tree) or ():
@@ -68,7 +68,7 @@ def list_rows(layout: Layout, tree: Any) -> Iterator[tuple[Rows, Any]]:
 def map_rows(function: Callable[[Rows, Any], Any], layout: Layout, tree: Any) -> Any:
     """Return a fitting tree with ``function(rows, part)`` in place of each part that has samples."""
     if isinstance(layout, Rows):
-        return function(layout, tree)
+        return None if tree is None else function(layout, tree)
     if isinstance(layout, bool) or not has_rows(layout):
         return tree
     children = list_children(tree) or ()

@@ -25,11 +25,11 @@ _EPSILON: Final = 1e-3
 """A script may add so much to a count."""
 
 
-def identify_draw(name: str, result: Any, size: int) -> object:
+def identify_draw(name: str, result: Any, size: int) -> tuple[Rows, object] | None:
     """Return the key of an operation that has drawn noise with a row for each sample; None for any other."""
-    if name not in _DRAWS or result.shape[:1] != (size,):
+    if name not in _DRAWS or size not in result.shape[:2]:
         return None
-    return name, result.ndim, result.dtype, torch.is_grad_enabled()
+    return Rows(result.ndim, result.shape.index(size)), (name, result.dtype, torch.is_grad_enabled())
 
 
 def identify_count(name: str, args: Any, result: Any) -> tuple[object, Tensor] | None:
@@ -94,7 +94,7 @@ class LoopOperations(TorchDispatchMode):
         name = name_operation(func)
         if (key := identify_draw(name, result, self._fill.size)) and self._draws[key] < self._layout.draws[key]:
             self._draws[key] += 1
-            result.copy_(Rows(result.ndim).take(result, self._fill.size, self._fill.sources))
+            result.copy_(key[0].take(result, self._fill.size, self._fill.sources))
         if self._counts_tokens and (found := identify_count(name, args, result)):
             self._count(name, args, *found)
         return result if self._guards is None else self._guards.follow(name, args, result, self._has_tokens)

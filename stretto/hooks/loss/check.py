@@ -283,7 +283,7 @@ class LossCheck:
     def backward(self, loss: object) -> Iterator[None]:
         """Surround each outermost backward pass with it."""
         self._loop.filling.pause()
-        with self._watcher.paused(), self._loop.test.backward(), ExitStack() as hooks:
+        with self._watcher.paused(), self._loop.test.backward(loss), ExitStack() as hooks:
             tested = None
             work = self._controller.work
             batch = self._batches.find(self._slices.latest if work.plan is None else work.sliced)
@@ -309,11 +309,14 @@ class LossCheck:
             return
         if filled.has_cut and not filled.misfit:
             return
-        if not filled.fill.is_even or self._findings.has_inner_terms:
+        if filled.misfit or not filled.fill.is_even or self._findings.has_inner_terms:
             self._weighing.doubt(f"{filled.misfit or 'its model'} has got rows that could not be reduced to the slice")
         if filled.misfit not in self._misfits:
             self._misfits.add(filled.misfit)
             self._steps_left = self._steps_left or _STEPS
+        elif filled.misfit and not (self._steps_left or self._findings.has_python_data_in_loop):
+            self._findings.fill_obstacle = "its loop sometimes changes the rows of a batch, as mixup does"
+            self._announce_fill_obstacle()
 
     @property
     def _ordinal_of_loss(self) -> int:

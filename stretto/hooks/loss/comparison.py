@@ -17,9 +17,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from ..calls.forward_pass import ForwardPass, RepeatError, Statement
+from ..calls.forward_pass import ForwardPass, RepeatError, Statement, copy_inputs, list_inputs
 from ..calls.gradients import differentiate, find_leaves, gradients_aside
-from ..calls.trees import list_tensors, map_leaves
+from ..calls.trees import map_leaves
 from ..filling.layouts import Layout, fill_up
 from ..filling.loop import Filling
 from ..filling.rows import Fill
@@ -33,7 +33,8 @@ Weigh: TypeAlias = Callable[[Tensor, Fill, ExitStack], float]
 _Sketches: TypeAlias = dict[Tensor, Tensor]
 
 _SCALES: Final = (2.0**14, 1.0)
-"""The first one shows a hook that clips only rare gradients. Float16 may need the second."""
+"""For the slices' losses; float16 may need the second. The batch has 1, so a hook that clips makes them differ."""
+_LEAST_SCALE_IN_FLOAT16: Final = 2.0**8
 _SKETCH: Final = 509
 # The relative errors that rounding explains. A GPU may compute float32 with ten bits.
 _ON_CPU: Final = 2e-3
@@ -48,7 +49,9 @@ class MismatchError(Exception):
 class GradientComparison:
     """The comparisons for one ``loss`` of the script, after its backward pass. ``devices`` are those of its batch."""
 
-    def __init__(self, forward: ForwardPass, loss: Tensor, devices: list[torch.device], filling: Filling) -> None:
+    def __init__(
+        self, forward: ForwardPass, loss: Tensor, devices: list[torch.device | None], filling: Filling
+    ) -> None:
         self._forward = forward
         self._loss = loss
         self._devices = devices
@@ -58,8 +61,8 @@ class GradientComparison:
         self._parameters = [*dict.fromkeys(p for p in (*held, *forward.older_tensors) if p.requires_grad and p.is_leaf)]
 
     @contextmanager
-    def prepared(self, batch: Any) -> Iterator[None]:
-        """Surround :meth:`compare` with it.
+    def prepared(self, batch: Any, *, has_new_weights: bool) -> Iterator[None]:
+        """Surround :meth:`compare` with it. A GAN ``has_new_weights`` in one model by its second loss.
 
         Raises:
             RepeatError: the calls must not be repeated, or do not give the script's loss for its ``batch``.
@@ -71,7 +74,7 @@ class GradientComparison:
             enter_dispatch_mode(CopiedGenerators(), stack)  # type: ignore[no-untyped-call]
             with self._forward.isolated(), self._filling.repeating(None):
                 again = self._forward.run(self._place(batch), follows_sizes=False, prepare=_restore).item()
-            if not math.isclose(again, self._loss.item(), rel_tol=1e-4, abs_tol=1e-7):
+            if not (has_new_weights or math.isclose(again, self._loss.item(), rel_tol=1e-4, abs_tol=1e-7)):
                 raise RepeatError("its forward pass gives another loss when it is repeated")
             yield
 
@@ -92,9 +95,12 @@ class GradientComparison:
             MismatchError: the gradients differ.
             RepeatError: they cannot be compared.
         """
+        self._noise.samples = {*(sizes := [own for own, _ in trial.slices]), sum(sizes)}
         for scale in _SCALES:
             with self._repeating(None):
-                whole = self._sketch(self._run(trial.whole, follows_sizes=follows_sizes), scale)
+                loss = self._run(trial.whole, follows_sizes=follows_sizes)
+                least = _LEAST_SCALE_IN_FLOAT16 if torch.float16 in self._noise.dtypes else 1.0
+                whole = self._sketch(loss, min(scale, least))
             if not 0 < _measure(whole) < math.inf:
                 continue
             try:
@@ -130,7 +136,7 @@ class GradientComparison:
     def _judge(self, whole: _Sketches, parts: list[_Sketches]) -> None:
         """A single parameter may be ten times as far off as all together."""
         tolerance = _ON_CPU if self._loss.is_cpu else _ON_DEVICE
-        tolerance = _IN_HALF_PRECISION if self._noise.has_half_precision else tolerance
+        tolerance = _IN_HALF_PRECISION if self._noise.dtypes & {torch.float16, torch.bfloat16} else tolerance
         errors = {p: x - sum(part[p] for part in parts) for p, x in whole.items()}
         size = max(_measure(whole), sum(map(_measure, parts)))
         limits = {p: tolerance * (10 * sum(float(part[p].norm()) for part in parts) + size / 10) for p in whole}
@@ -150,14 +156,14 @@ class GradientComparison:
         self._filling.pause()
         return loss
 
-    def _place(self, batch: Any) -> list[Tensor]:
-        return [x.detach().to(device, copy=True) for x, device in zip(list_tensors(batch), self._devices, strict=True)]
+    def _place(self, batch: Any) -> list[Any]:
+        return copy_inputs(list_inputs(batch), self._devices)
 
     def _sketch(self, loss: Tensor, scale: float) -> _Sketches:
         try:
             differentiate(loss, scale)
             with without_dispatch_modes():
-                return {p: _fold(p.grad) for p in self._parameters}
+                return {p: _fold(p.grad) / scale for p in self._parameters}
         finally:
             for p in self._parameters:
                 p.grad = None

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from ..shared.torch_internals import TorchDispatchMode, name_arguments, name_operation
 
-_VALUE: Final = 0.6
+_VALUE: Final = 0.618
 _RATES: Final = ("dropout_p", "dropout")
 _CONSTANTS: Final = {"bernoulli": 1} | dict.fromkeys(
     ("rand", "rand_like", "randn", "randn_like", "exponential"), _VALUE
@@ -21,7 +21,8 @@ class ConstantNoise(TorchDispatchMode):
 
     Attributes:
         unknown: an operation that has stayed random, if any.
-        has_half_precision: whether any result had 16 bits.
+        dtypes: those of all results.
+        samples: the sizes of the batch and of its slices.
     """
 
     supports_higher_order_operators = True
@@ -29,7 +30,8 @@ class ConstantNoise(TorchDispatchMode):
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.unknown = ""
-        self.has_half_precision = False
+        self.dtypes: set[torch.dtype] = set()
+        self.samples: set[int] = set()
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
@@ -42,8 +44,11 @@ class ConstantNoise(TorchDispatchMode):
             return args[0] / (1 - args[1]), torch.ones_like(args[0], dtype=torch.bool)
 
         result = func(*args, **kwargs)
-        self.has_half_precision |= isinstance(result, Tensor) and result.dtype in (torch.float16, torch.bfloat16)
-        if torch.Tag.nondeterministic_seeded in getattr(func, "tags", ()):
+        if isinstance(result, Tensor):
+            self.dtypes.add(result.dtype)
+        if name in ("rand", "rand_like") and result.ndim > 1 and result.shape[-1] not in {1, *self.samples}:
+            result.copy_((torch.arange(result.shape[-1]) * _VALUE + 0.01) % 1)  # ``rand() < p`` must mask something.
+        elif torch.Tag.nondeterministic_seeded in getattr(func, "tags", ()):
             if (value := _find_constant(name, name_arguments(func, args, kwargs))) is None:
                 self.unknown = name
             elif isinstance(value, Tensor):

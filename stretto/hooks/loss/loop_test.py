@@ -13,12 +13,12 @@ import torch
 from torch import Tensor
 from torch.utils.data import default_collate
 
-from ..calls.forward_pass import ForwardPass, RepeatError
+from ..calls.forward_pass import ForwardPass, RepeatError, list_devices, list_inputs
 from ..calls.recording import Recording
 from ..calls.trees import list_tensors, map_leaves
 from ..data.passes import Pass
 from ..data.rank_data import RankData
-from ..filling.layouts import Layout, has_rows, list_rows
+from ..filling.layouts import Layout, fits, has_rows, list_rows
 from ..filling.loop import Filling
 from ..filling.rows import Fill
 from ..intercept import points
@@ -45,7 +45,7 @@ class _WholeBatch(NamedTuple):
     of_pass: Pass
     content: Any
     samples: int
-    devices: list[torch.device]
+    devices: list[torch.device | None]
 
 
 class LoopTest:
@@ -62,7 +62,7 @@ class LoopTest:
         self._search: RowSearch | None = None
         self._recording: Recording | None = None
         self._batch: _WholeBatch | None = None
-        self._updates = 0
+        self._updates = self._updates_before_pass = 0  # Since the batch.
         self._begun = time.monotonic()
         self._seconds = 0.0
         self.forward: ForwardPass | None = None
@@ -73,7 +73,7 @@ class LoopTest:
         points.BEFORE_UPDATE.set(Feature.RECORDING, self._before_update)
         points.AFTER_SYNC.set(Feature.RECORDING, self._resume)
         with without_modes():
-            tensors = list_tensors(content)
+            inputs = list_inputs(content)
             if may_fill:
                 self._search = self._search or RowSearch(trace, self._filling)
                 trace.observe = self._search.on_operation
@@ -82,8 +82,9 @@ class LoopTest:
                 self._search.on_batch(current.source, content, samples)
                 with suppress(Exception):  # (a container of the script may refuse to be copied)
                     kept = map_leaves(lambda x: x.to("cpu", copy=True) if isinstance(x, Tensor) else x, content)
-                    self._batch = _WholeBatch(current, kept, samples, [x.device for x in tensors])
-        self._recording = Recording(tensors)
+                    self._batch = _WholeBatch(current, kept, samples, list_devices(inputs))
+        self._recording = Recording(inputs)
+        self._updates = 0
 
     def end_batch(self) -> None:
         if self._recording is not None:
@@ -106,11 +107,11 @@ class LoopTest:
             self._recording.is_paused = False
 
     @contextmanager
-    def backward(self) -> Iterator[None]:
+    def backward(self, loss: object) -> Iterator[None]:
         """Surround the script's backward pass and :meth:`examine` with it."""
-        self._updates = 0
+        self._updates_before_pass = self._updates
         if self._search is not None:
-            self._search.on_backward()
+            self._search.on_backward(loss)
         if self._recording is not None:
             self._recording.is_paused = True
         try:
@@ -151,7 +152,7 @@ class LoopTest:
         self, findings: Findings, forward: ForwardPass, loss: Tensor, ordinal: int, batch: _WholeBatch
     ) -> None:
         layout = self._filling.layout.batches[batch.of_pass.source]
-        if self._updates:
+        if self._updates > self._updates_before_pass:
             raise RepeatError("its optimizer steps inside the backward pass")
         if findings.has_python_data_in_loop:
             raise RepeatError(_PYTHON_DATA)
@@ -159,10 +160,12 @@ class LoopTest:
             raise RepeatError(findings.fill_obstacle)
 
         comparison = GradientComparison(forward, loss, batch.devices, self._filling)
-        with comparison.prepared(batch.content):
+        with comparison.prepared(batch.content, has_new_weights=self._updates > 0):
             trial = take_rows(batch.content, layout, batch.samples)
             collated = self._collate_anew(batch, layout)
-            has_other_sizes = collated is not None and collated.sizes != trial.sizes
+            has_other_sizes = collated is not None and collated.has_other_shapes(layout)
+            if collated is not None and collated.has_other_numbers(layout):
+                raise MismatchError("its collate_fn returns a number that depends on the size of the batch")
             compare = partial(self._try, comparison, collated if collated and has_other_sizes else trial)
             try:
                 compare(None if findings.fill_obstacle else layout, findings, ordinal, may_resize=has_other_sizes)
@@ -180,9 +183,9 @@ class LoopTest:
         if loader is not None and loader.collate_fn is not default_collate and is_complete:
             with suppress(Exception), without_modes():  # (it may need the GPU)
                 found: TrialSlices | None = self._data.load_whole_batch(batch.of_pass, collate=collating_slices)
-                if found is not None:
+                if found is not None and fits(layout, found.whole, batch.samples):
                     return found
-        if len(list_tensors([x for _, x in list_rows(layout, batch.content)])) < len(batch.devices):
+        if len(list_tensors([x for _, x in list_rows(layout, batch.content)])) < len(list_tensors(batch.content)):
             raise MismatchError("a tensor of its batch has no row for each sample")
         return None
 

@@ -71,7 +71,11 @@ class PlainLoop:
 
         findings.has_filled = True
         usual = self.filling.layout.guards
-        guards = Guards(usual, self._gather, on_overruled) if usual and self._can_gather else None
+        guards = (
+            Guards(usual, self._slices.latest or 0.0, self._gather, on_overruled)
+            if usual and self._can_gather
+            else None
+        )
         self.filling.begin(fill, current, guards)
 
     def watch_compiled(self) -> None:

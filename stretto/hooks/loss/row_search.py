@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
 
+from ..calls.forward_pass import list_inputs
 from ..calls.trees import leaves, list_children, list_tensors
-from ..filling.guards import READ, ReadCounter
+from ..filling.guards import READ, ReadCounter, is_check
 from ..filling.layouts import CallLayout, Layout, has_rows
 from ..filling.loop import Filling
 from ..filling.operations import identify_count, identify_draw
@@ -28,6 +29,14 @@ _MOST_GUARDS: Final = 4
 _Place = Literal["batch", "arguments", "outputs"]
 
 
+class _Number(NamedTuple):
+    """A statistic of the batch that the loop has read."""
+
+    key: object
+    storage: object
+    requires_grad: bool
+
+
 class RowSearch:
     """The search of one test. It adds what it finds to the layout of ``filling``.
 
@@ -40,6 +49,7 @@ class RowSearch:
         self._filling = filling
         self._layout = filling.layout
         self._samples = 0
+        self._lists: dict[int, Any] = {}  # Those of the batch, such as its texts.
         self._inner = WeakSet[Any]()  # The storages with samples that a model has made, and has not returned.
         self._latest = WeakSet[Any]()  # Those that follow from the latest batch.
         self._draws = Counter[object]()
@@ -47,7 +57,10 @@ class RowSearch:
         self._batches = 0
         self._guards: dict[int, dict[object, float]] = {}  # For each batch that has trained.
         self._pending: dict[object, float] = {}
+        self._numbers: list[_Number] = []
+        self._has_checked = False  # Since the last read.
         self._is_in_forward = False
+        self._may_guess = False
         self.obstacle = ""
 
     def _refuse(self, obstacle: str) -> None:
@@ -55,20 +68,27 @@ class RowSearch:
 
     def on_batch(self, source: object, batch: Any, samples: int) -> None:
         self._samples = samples
+        self._lists = {id(x): x for x in list_inputs(batch) if not isinstance(x, Tensor)}
         self._latest = WeakSet(_list_storages(batch))
         self._draws = Counter()
         self._reads = ReadCounter()
         self._pending = {}
+        self._numbers = []
         self._batches += 1
         self._is_in_forward = True
         self._layout.batches[source] = layout = self._find_layout(batch, "batch")
         if not has_rows(layout):
             self._refuse("its batches have no row for each sample")
 
-    def on_backward(self) -> None:
+    def on_backward(self, loss: object) -> None:
         """Keep what has led here. A guard is a read that each batch has, unlike the print of every hundredth loss."""
         self._is_in_forward = False
         self._layout.draws |= self._draws
+        # Of the numbers, only one is compared: the loss, or else the last one with a gradient.
+        of_loss = [one for one in self._numbers if isinstance(loss, Tensor) and one.storage is loss.untyped_storage()]
+        if last := of_loss or [one for one in self._numbers if one.requires_grad]:
+            self._pending[next(one.key for one in self._numbers if one.storage is last[-1].storage)] = 0.0
+        self._numbers = []
         (latest := self._guards.setdefault(self._batches, {})).update(self._pending)
         self._pending = {}
         common = [(key, value) for key, value in latest.items() if all(key in one for one in self._guards.values())]
@@ -82,16 +102,18 @@ class RowSearch:
             is_of_step = self._is_in_forward or (torch.is_grad_enabled() and module.training)
             if is_of_step and inputs:
                 self._check_call(inputs)
+            self._may_guess = bool(inputs)  # (not in an evaluation)
             arguments: Layout = {
                 0: {place: self._find_layout(x, "arguments") for place, x in enumerate(args)},
                 1: self._find_layout(kwargs, "arguments"),
             }
+            is_recorded = has_rows(arguments) or (torch.is_grad_enabled() and module.training)
         result = proceed(module, *args, **kwargs)
         self._is_in_forward = is_of_step
         with without_modes(), unrecorded:
             self._inner -= _list_storages(result)
             found = CallLayout(arguments, has_rows(arguments) and self._find_layout(result, "outputs"))
-        if found not in (known := self._layout.calls.setdefault(module, [])):
+        if is_recorded and found not in (known := self._layout.calls.setdefault(module, [])):
             known.append(found)
         return result
 
@@ -118,6 +140,8 @@ class RowSearch:
                 labels = self._trace.read(x)
                 if x.requires_grad or not ((labels == NONE) | (labels == number % DISTINCT + 1)).all():
                     return False
+        if place == "arguments" and not (self._may_guess or id(items) in self._lists):
+            return False
         return place == "batch" or any(x is not None for x in leaves(items))
 
     def _find_tensor_layout(self, x: Tensor, place: _Place) -> Layout:
@@ -134,7 +158,7 @@ class RowSearch:
 
     def _guess_rows(self, x: Tensor, place: _Place) -> Rows | None:
         """A first hidden state, and noise that a model returns, depend on no sample. The comparison checks this."""
-        if not is_dense(x) or x.requires_grad or self._samples not in x.shape:
+        if not (self._may_guess and is_dense(x)) or x.requires_grad or self._samples not in x.shape:
             return None
         dim = x.shape.index(self._samples)
         if place == "arguments":
@@ -188,12 +212,16 @@ class RowSearch:
     def _watch_forward(self, call: Operation, args: Any, result: Any) -> None:
         if key := identify_draw(call.name, result, self._samples):
             self._draws[key] += 1
-            self._trace.label_rows(result)
+            self._trace.label_rows(result, key[0].dim)
         elif call.name == READ:
             key = self._reads.identify(result)
-            is_first_number = type(result) is float and float not in map(type, self._pending.values())
-            if (is_first_number or type(result) is bool) and is_mixed(self._trace.read(args[0])):
+            if type(result) is float and is_mixed(self._trace.read(args[0])):
+                self._numbers.append(_Number(key, args[0].untyped_storage(), args[0].requires_grad))
+            elif type(result) is bool and self._has_checked and is_mixed(self._trace.read(args[0])):
                 self._pending[key] = result
+            self._has_checked = False
+        elif is_check(call.name, args):
+            self._has_checked = True
         elif (found := identify_count(call.name, args, result)) and (rows := self._find_rows(found[1])):
             self._layout.counts[found[0]] = rows
 

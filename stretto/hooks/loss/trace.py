@@ -204,10 +204,10 @@ class Trace:
             record.is_from_python = call.name == "lift_fresh"
             record.is_from_loop = record.is_from_python and not points.MODULE_CALL.is_running
 
-    def label_rows(self, x: Tensor) -> None:
+    def label_rows(self, x: Tensor, dim: int = 0) -> None:
         """Take each row of a tensor for a part of one sample."""
         if not self.has_samples(x):
-            self._write(x, label_samples(torch.arange(len(x), device="cpu") % self.samples, 0, x.dim()))
+            self._write(x, label_samples(torch.arange(x.shape[dim], device="cpu") % self.samples, dim, x.dim()))
 
     def has_samples(self, x: Tensor) -> bool:
         return self._find(x).labels is not None

@@ -8,9 +8,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-from ..calls.trees import leaves
+from ..calls.trees import leaves, list_tensors
 from ..data.random_streams import describe_generators
-from ..filling.layouts import Layout, map_rows
+from ..filling.layouts import Layout, fits, map_rows
 
 
 class TrialSlices(NamedTuple):
@@ -19,10 +19,21 @@ class TrialSlices(NamedTuple):
     whole: Any
     slices: list[tuple[int, Any]]
 
-    @property
-    def sizes(self) -> list[object]:
-        """The shapes of the slices' tensors, and their numbers, such as a count of tokens."""
-        return [x if type(x) is int else getattr(x, "shape", None) for x in leaves(self.slices)]
+    def has_other_shapes(self, layout: Layout) -> bool:
+        """Return whether the slices differ from rows of the batch, as by less padding."""
+        rows = take_rows(self.whole, layout, sum(own for own, _ in self.slices))
+        own, of_rows = (sorted(x.shape for x in list_tensors(one.slices)) for one in (self, rows))
+        return own != of_rows
+
+    def has_other_numbers(self, layout: Layout) -> bool:
+        """Return whether they have a count of their own beside their rows, which filling would not change."""
+
+        def list_numbers(batch: Any) -> list[float]:
+            others = leaves(map_rows(lambda *_: None, layout, batch))
+            return [float(x) for x in others if isinstance(x, (int, float)) or getattr(x, "shape", None) == ()]
+
+        fitting = [one for own, one in self.slices if fits(layout, one, own)]
+        return any(list_numbers(one) != list_numbers(self.whole) for one in fitting)
 
 
 def _divide(samples: int) -> list[range]:

@@ -65,7 +65,8 @@ class Reads:
         except Exception:  # (NumPy tries several methods in turn)
             self._record(kind, x)
             raise
-        self._record(kind, result if name == "item" else x)
+        is_own_type = name == "item" or (name == "__float__" and x.is_floating_point() and not x.ndim)
+        self._record(kind, result if is_own_type else x)  # (a guard may have returned another value)
         return result
 
     def _record(self, kind: str, value: object) -> None:

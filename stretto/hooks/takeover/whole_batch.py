@@ -11,9 +11,8 @@ from typing import Any, Final, NamedTuple
 from torch import Tensor
 
 from ..calls.call import is_ordinary
-from ..calls.forward_pass import ForwardPass
+from ..calls.forward_pass import ForwardPass, copy_inputs, list_devices, list_inputs
 from ..calls.gradients import differentiate, gradients_aside
-from ..calls.trees import list_tensors
 from ..data.passes import Pass
 from ..data.rank_data import RankData
 from ..filling.loop import Filling
@@ -34,7 +33,7 @@ class _Slice(NamedTuple):
     """The script's latest batch, and the states that the generators had when it got that."""
 
     of_pass: Pass
-    tensors: list[Tensor]
+    inputs: list[Any]
     generators: list[Tensor]
 
 
@@ -76,7 +75,7 @@ class WholeBatch:
         if is_sliced and self._is_only_pass and self._controller.all_reduce.is_needed and count_ranks() == 1:
             with without_modes() if self._is_testing() else nullcontext():
                 states = [owner.get_rng_state() for owner in list_generator_owners()]
-            self._slice = _Slice(current, list_tensors(batch), states)
+            self._slice = _Slice(current, list_inputs(batch), states)
 
     def _backward(self, proceed: Function, /, tensors: Any, *args: Any, **kwargs: Any) -> None:
         self._passes += 1
@@ -105,8 +104,8 @@ class WholeBatch:
         # After an exception, the run says that the step has lacked samples.
         with suppress(Exception), gradients_aside(parameters_of(self._rank.optimizers)) as gradients:
             follows_sizes = next(x for x in (False, True) if self._reproduces(forward, own, gradients, follows_sizes=x))
-            whole = list_tensors(self._data.load_whole_batch(own.of_pass))
-            placed = [x.to(like.device) for x, like in zip(whole, own.tensors, strict=True)]
+            whole = list_inputs(self._data.load_whole_batch(own.of_pass))
+            placed = copy_inputs(whole, list_devices(own.inputs))
             with forward.isolated(), self._filling.repeating(None):
                 if (loss := forward.run(placed, follows_sizes=follows_sizes)).isfinite():
                     gradients.update(self._take_gradients(loss))
@@ -121,7 +120,7 @@ class WholeBatch:
             for owner, state in zip(list_generator_owners(), own.generators, strict=True):
                 owner.set_rng_state(state)
             try:
-                loss = forward.run([x.detach().clone() for x in own.tensors], follows_sizes=follows_sizes)
+                loss = forward.run(copy_inputs(own.inputs, list_devices(own.inputs)), follows_sizes=follows_sizes)
             except (RuntimeError, ValueError, IndexError):  # (a size does not fit)
                 return False
             self._filling.pause()
