@@ -210,9 +210,9 @@ class RowSearch:
             self._refuse("it uses weights outside the call of a module, as after model.forward(x) in place of model(x)")
 
     def _watch_forward(self, call: Operation, args: Any, result: Any) -> None:
-        if key := identify_draw(call.name, result, self._samples):
-            self._draws[key] += 1
-            self._trace.label_rows(result, key[0].dim)
+        if draw := identify_draw(call.name, result, self._samples):
+            self._draws[draw] += 1
+            self._trace.label_rows(result, draw[0].dim)
         elif call.name == READ:
             key = self._reads.identify(result)
             if type(result) is float and is_mixed(self._trace.read(args[0])):
