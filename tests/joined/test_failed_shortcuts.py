@@ -37,6 +37,8 @@ def train(fault, machine, accumulate=1, at=50):
         labels = []
         for number, x in enumerate(loader, 1):
             output = model(x)
+            if fault == "epoch":  # A weight outside its module keeps the slices from being filled.
+                output = output + model[2].bias
             loss = (output - x[:, :1]).square().mean()
             loss.backward()
             labels += x[:, 0].tolist()
@@ -53,7 +55,7 @@ def train(fault, machine, accumulate=1, at=50):
                 step += 1
                 if fault == "placeholder" and step > at:
                     wait_for_return(machine)
-        assert fault != "epoch" or len(set(labels)) == len(loader.dataset)
+        assert fault != "epoch" or len(labels) == len(loader.dataset)
         if fault == "own at the end" and not epoch:
             best = copy.deepcopy(model.state_dict())
     torch.save(model.state_dict(), f"{machine}.pt")
@@ -80,7 +82,7 @@ def default(monkeypatch):
 def compare(join, fault, **arguments):
     words = [sys.executable, __file__, fault, "alone", *(f"{name}={value}" for name, value in arguments.items())]
     assert forked.ForkedPopen(words).wait() == 0
-    ended = join(fault, file=__file__, **arguments)
+    ended = join(fault, *["--divide=steps"] * (fault == "epoch"), file=__file__, **arguments)
     assert ended.code == 0 and CLAIM in ended.said
     torch.testing.assert_close(ended.saved(0), ended.saved("alone"))
     return ended.said

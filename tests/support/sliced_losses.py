@@ -80,8 +80,6 @@ class Machine:
                 for loss in script.losses(self._step):
                     self._backward(script, loss)
             finally:
-                loop.filling.end()
-                loop.test.end_batch()
                 self.check.after_fork()
                 self.check.on_step()
         self.deviation = self.controller.training.deviation

@@ -69,6 +69,12 @@ class Slices:
         return self._controller.division.cut is not None
 
     @property
+    def fills(self) -> Mapping[Any, Callable[[int, int, Any], Any]] | None:
+        """Those of the verdict, unless a framework has begun to train since."""
+        training = self._controller.training
+        return None if training.recipe.framework or training.is_run_by_trainer else self.verdict.fills
+
+    @property
     def usual_size(self) -> int:
         """The samples in this machine's slice of a full batch."""
         current = self._progress.latest
@@ -112,9 +118,7 @@ class Slices:
             obstacle = f"its batch norm needs {verdict.least_samples} samples in a slice"
         is_mean = verdict.keeps_loss and source.trains  # (what list(loader) has read is never cut)
         is_mean |= SLICING in self._shortcuts.disabled  # Whole batches keep any loss.
-        return replace(
-            recipe, slices=slices, is_mean=is_mean, loss_obstacle=obstacle, is_filled=verdict.fills is not None
-        )
+        return replace(recipe, slices=slices, is_mean=is_mean, loss_obstacle=obstacle, is_filled=self.fills is not None)
 
     def count_indices(self, current: Pass) -> int:
         """Return those of the last batch that the script has got from a pass; 0 if its batches cannot be cut."""
@@ -172,7 +176,7 @@ class Slices:
         self._keeps_next_whole = False
         step = self._controller.counter.current_step + ahead
         may_cut &= not self._controller.orders.keeps_whole(step)
-        if (fills := self.verdict.fills) is not None:
+        if (fills := self.fills) is not None:
             may_cut &= source in fills and step not in self.verdict.whole_steps and not _may_evaluate(current, order)
         order.wholes[len(order.slices)] = batch
         order.wholes.pop(len(order.slices) - _UNDER_WAY, None)

@@ -3,7 +3,9 @@
 For a few steps, ``trace`` follows each sample from the loader through the script's operations, by the ``rules`` for its
 ``labels``. That shows where samples first meet. Slices keep the loss if they meet only in sums and means, and the loss
 is a linear combination of these ``terms``. In all later steps, ``weights`` reads from the autograd graph what each term
-was divided by. ``check`` decides when to test, and ``weighing`` applies the weights.
+was divided by. ``check`` runs the tests by their ``schedule``, and ``weighing`` applies the weights.
+
+For a ``plain_loop``, a test also finds the rows that ``hooks/filling`` needs, and ends with a ``comparison``.
 
 In ``F.cross_entropy(model(x), y)``, samples first meet in the mean, so a slice with 30 of the batch's 40 labels gets
 the weight 3/4. In ``images @ texts.T``, they meet in a product, so the batches stay whole.

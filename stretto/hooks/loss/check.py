@@ -1,13 +1,12 @@
-"""Decides when a rank tests its loss, and tells its loaders whether they may cut slices."""
+"""Tests the loss of a rank, and tells its loaders whether they may cut slices."""
 
 from __future__ import annotations
 
-import math
 import os
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from threading import get_ident
-from typing import Any, Final
+from typing import Any
 
 from torch import Tensor
 from torch.optim import LBFGS
@@ -16,7 +15,6 @@ from ..data.lazy_batches import LazyBatch
 from ..data.passes import Pass
 from ..data.rank_data import RankData
 from ..data.slices import LossVerdict
-from ..filling.layouts import LoopLayout
 from ..filling.rows import Fill
 from ..intercept import points
 from ..intercept.patch import Function, assigned
@@ -27,22 +25,13 @@ from ..shared.unrecorded import unrecorded
 from .batches import Batch, Batches, label_batch
 from .findings import Findings
 from .plain_loop import PlainLoop
-from .skips import SkippedSlices
+from .schedule import TESTED_STEPS, Schedule
+from .short_slices import ShortSlices
 from .terms import ObstacleError
 from .trace import Trace
 from .watcher import Watcher
 from .weighing import LEAST_FOR_BATCH_NORM, Weighing
 from .weights import Reference
-
-_STEPS: Final = 2
-"""The length of a test. Its second step shows what the script carries from batch to batch."""
-_PASSES: Final = 8
-"""A test ends sooner in a loop that accumulates."""
-_PATIENCE: Final = 20
-"""So many steps are traced while a new formula is awaited, as that of a GAN's generator or of a lazy penalty."""
-_REPEATS: Final = frozenset(2**power for power in range(6, 32))
-"""The test is repeated after these steps, since a model may change beneath the same formula."""
-_TESTED_STEPS: Final = frozenset(step + 1 + number for step in _REPEATS for number in range(_STEPS))
 
 
 class LossCheck:
@@ -63,11 +52,6 @@ class LossCheck:
     ) -> None:
         self._loop = loop or PlainLoop(data)
         self._untimed = untimed
-        self._progress = data.progress
-        self._tests_next_epoch = False
-        self._awaits_whole_batch = False  # Whether a test is due, but the latest batch does not suit it.
-        self._holds_slices = False  # Until that test has ended.
-        self._misfits: set[str] = set()
         self._slices = data.slices
         self._shortcuts = data.shortcuts
         self._collators = data.collators
@@ -75,17 +59,14 @@ class LossCheck:
         self._is_forced = is_forced
         self._batches = Batches()
         self._findings = Findings()
-        self._skips = SkippedSlices()
+        self._short = ShortSlices(data.controller, data.slices)
         self._weighing = Weighing(data.controller, data.slices, say)
         self._watcher = Watcher()
         self._thread: int | None = None  # The one that has created the optimizer.
         self._ordinal = 0
-        self._steps_left = _STEPS
-        self._passes = 0
-        self._awaits_formula = False
-        self._has_missed_formula = False
+        self._schedule = Schedule()
         self._needs_whole_batch = False
-        self._has_own_count = False
+        self._announced = ""
         self._is_paused = False
         self._publish()
 
@@ -121,8 +102,7 @@ class LossCheck:
         if self._findings.is_complete:
             self._end_test()
             self._findings = Findings()
-            self._loop.filling.layout = LoopLayout()
-            self._steps_left = _STEPS
+            self._schedule.request()
         if isinstance(optimizer, LBFGS):
             self._findings.obstacle = "L-BFGS decides by the value of the loss"
             self._findings.is_complete = True
@@ -156,6 +136,7 @@ class LossCheck:
         self._watcher.update()
 
     def after_fork(self) -> None:
+        self._loop.end_batch()
         self._watcher.trace = None
         self._thread = None
 
@@ -164,8 +145,7 @@ class LossCheck:
         fill = Fill(indices, self._slices.count_rows(current))
         is_in_loop = get_ident() == self._thread
         if indices and is_in_loop:
-            self._loop.filling.end()
-            self._loop.test.end_batch()
+            self._loop.end_batch()
         if self._is_paused or not indices:
             return
         if self._is_needed and not isinstance(content, LazyBatch):
@@ -184,7 +164,7 @@ class LossCheck:
             self._plan_whole_test(current, batch)
         else:
             self._watch_short_slices(current, batch)
-        if self._steps_left and batch.samples > 1 and self._may_get_slices and not self._awaits_whole_batch:
+        if self._schedule.is_due and batch.samples > 1 and self._may_get_slices and not self._schedule.is_postponed:
             self._begin_test()
         if is_in_loop:
             self._end_batch()
@@ -198,30 +178,24 @@ class LossCheck:
                 self._loop.test.begin_batch(trace, current, content, samples, may_fill=self._loop.is_plain())
 
     def _plan_whole_test(self, current: Pass, batch: Batch) -> None:
-        """A new loader needs a test. So does the second epoch, which may read what the first has left."""
-        is_new_epoch = self._tests_next_epoch and self._findings.has_filled and current is not self._progress.leading
-        is_new_source = current.source.trains and current.source not in self._loop.filling.layout.batches
-        if is_new_epoch or is_new_source:
-            self._tests_next_epoch &= not is_new_epoch
-            self._steps_left = self._steps_left or 1
         if self._obstacle and self._findings.is_complete:
-            self._steps_left = 0
-        is_unsuited = batch.sliced is not None or self._controller.orders.is_fast_forwarding
-        self._awaits_whole_batch = bool(self._steps_left) and is_unsuited
-        self._holds_slices |= self._awaits_whole_batch and not self._controller.orders.is_fast_forwarding
+            self._end_test()
+        elif self._loop.needs_test(current, self._findings):
+            self._schedule.request(1)
+        is_behind = self._controller.orders.is_fast_forwarding
+        is_unsuited = batch.sliced is not None or is_behind
+        self._schedule.postpone(is_unsuited, holds_slices=not is_behind)
         if is_unsuited and self._watcher.trace is not None:
             self._drop_trace()
         self._publish()
 
     def _watch_short_slices(self, current: Pass, batch: Batch) -> None:
         if get_ident() == self._thread and not self._controller.training.is_run_by_trainer:
-            self._skips.on_batch(current, batch, self._controller.training.recipe.micro_batches)
-        if batch.sliced and self._skips.has_trained and current.steps and not self._has_own_count:
-            self._count_apart(current)
+            self._short.on_batch(current, batch)
         if batch.sliced == 0:
             self._weighing.on_dummy_batch(is_in_background=get_ident() != self._thread)
-        if batch.sliced and self._findings.may_use_batch_size and not self._skips.has_trained:
-            self._steps_left = max(1, self._steps_left)  # The first slice shows whether that is a constant.
+        if batch.sliced and self._findings.may_use_batch_size and not self._short.has_trained:
+            self._schedule.request(1)  # The first slice shows whether that is a constant.
 
     def _begin_test(self) -> None:
         if self._shortcuts.begin(LOSS_TEST):
@@ -230,18 +204,6 @@ class LossCheck:
             self._findings.obstacle = "it has failed while its loss was tested"
             self._findings.is_complete = True
             self._publish()
-
-    def _count_apart(self, current: Pass) -> None:
-        """Give the first machine one more whole batch, so that the scripts' own counts of samples differ from now on.
-
-        The run then notices what they decide by those. A compiler would take minutes for the other size.
-        """
-        self._has_own_count = True
-        training = self._controller.training
-        is_own_loop = not training.is_run_by_trainer and get_ident() == self._thread
-        is_cheap = self._controller.all_reduce.is_enabled and not has_compiled_functions()
-        if training.machine == 0 and is_own_loop and is_cheap:
-            self._slices.keep_next_whole(current)
 
     def _test_collator(self, current: Pass) -> None:
         """The trace begins behind it. Mixup within slices is still closer to the script than divided epochs are."""
@@ -262,21 +224,20 @@ class LossCheck:
     def on_step(self) -> None:
         if self._is_paused:
             return
-        self._skips.on_step()
+        self._short.on_step()
         is_whole = self._controller.training.is_alone or self._controller.orders.has_whole_steps
         if is_whole and self._controller.syncs.has_synced:
-            self._steps_left = _STEPS  # The test is due when slices begin.
+            self._schedule.request()  # The test is due when slices begin.
             if self._watcher.trace is not None:
                 self._drop_trace()
             return
         if self._batches.thread != self._thread:  # (it reads ahead, so its batches do not tell the passes)
             self._ordinal = 0
-        if self._steps_left and self._batches.thread is not None:
-            self._steps_left -= not self._awaits_whole_batch
-            if not self._steps_left:
+        if self._schedule.is_due and self._batches.thread is not None:
+            if self._schedule.count_step():
                 self._end_test()
-        elif self._controller.counter.current_step in _REPEATS and not self._controller.orders.is_fast_forwarding:
-            self._steps_left = _STEPS
+        elif not self._controller.orders.is_fast_forwarding:
+            self._schedule.request_regular(self._controller.counter.current_step)
         self._watcher.update()
 
     @contextmanager
@@ -296,27 +257,12 @@ class LossCheck:
             if tested is not None and isinstance(loss, Tensor):
                 with self._untimed(), unrecorded, without_dispatch_modes():
                     self._loop.test.examine(self._findings, loss, tested, self._ordinal_of_loss)
-            self._check_filled_pass()
+            self._loop.check_pass(self._findings, self._schedule, self._weighing.doubt)
         self._ordinal += 1
         has_failed = self._obstacle if self._findings.is_complete else self._findings.obstacle
-        if has_failed or (self._passes >= _PASSES and not self._awaits_formula):
+        if has_failed or self._schedule.has_enough_passes:
             self._end_test()
         self._watcher.update()
-
-    def _check_filled_pass(self) -> None:
-        """A module that has computed all rows has counted some samples more often than others."""
-        if (filled := self._loop.filling.batch) is None or self._controller.orders.is_fast_forwarding:
-            return
-        if filled.has_cut and not filled.misfit:
-            return
-        if filled.misfit or not filled.fill.is_even or self._findings.has_inner_terms:
-            self._weighing.doubt(f"{filled.misfit or 'its model'} has got rows that could not be reduced to the slice")
-        if filled.misfit not in self._misfits:
-            self._misfits.add(filled.misfit)
-            self._steps_left = self._steps_left or _STEPS
-        elif filled.misfit and not (self._steps_left or self._findings.has_python_data_in_loop):
-            self._findings.fill_obstacle = "its loop sometimes changes the rows of a batch, as mixup does"
-            self._announce_fill_obstacle()
 
     @property
     def _ordinal_of_loss(self) -> int:
@@ -329,8 +275,7 @@ class LossCheck:
         self._weighing.is_compared = self._loop.is_plain()
         if self._needs_whole_batch and batch.sliced is None and not self.is_watching:
             self._loop.check_compiled(self._findings)
-            self._announce_fill_obstacle()
-        self._skips.on_backward(batch)
+        self._short.on_backward(batch)
         self._needs_whole_batch &= batch.sliced is not None
         try:
             if not (isinstance(loss, Tensor) and loss.numel() == 1 and loss.grad_fn is not None):
@@ -351,7 +296,7 @@ class LossCheck:
         return None if tested is None or self._findings.obstacle else tested[0]
 
     def _test(self, trace: Trace, loss: Tensor, ordinal: int, batch: Batch) -> None:
-        self._passes += 1
+        self._schedule.count_pass()
         trace.mark_graph()
         if trace.failure:
             raise ObstacleError(f"its samples cannot be followed through {trace.failure}")
@@ -365,10 +310,8 @@ class LossCheck:
         if (reference := self._findings.add(loss, ordinal, batch.samples)) is None:
             return
         self._needs_whole_batch |= reference.has_sums and batch.sliced is not None
-        was_sliced = self._awaits_formula and self._findings.has_filled
-        if self._awaits_formula:
-            self._awaits_formula = False
-            self._steps_left = 1
+        was_sliced = self._schedule.awaits_formula and self._findings.has_filled
+        self._schedule.on_new_formula()
         if (batch.sliced is not None or was_sliced) and not reference.has_plain_means:
             self._weighing.doubt("its loss has changed, and the first slices of the new one had estimated weights")
 
@@ -378,55 +321,42 @@ class LossCheck:
     def _await_formula(self) -> None:
         if self._controller.training.is_run_by_trainer and self._controller.orders.is_fast_forwarding:
             return  # Lightning computes the last batch of an epoch, which was loaded unseen and does not count.
-        if self._findings.is_complete and not (self._awaits_formula or self._has_missed_formula):
-            self._awaits_formula = True
-            self._steps_left = _PATIENCE
+        if self._findings.is_complete:
+            self._schedule.await_formula()
 
     def _refuse(self, obstacle: str, batch: Batch) -> None:
         self._findings.obstacle = obstacle
-        self._awaits_formula = False
+        self._schedule.on_new_formula()
         if self._controller.work.plan is None:
             self._controller.work.weigh_by_count(None)
-        if batch.sliced is not None or self._findings.has_filled:
+        if batch.sliced is not None:
             self._weighing.doubt(obstacle)
-        if self._controller.syncs.has_synced and (self._is_filled or not self._is_forced):
-            self._weighing.say_once(f"From now on, the batches stay whole, because {obstacle}.")
 
-    def _announce_fill_obstacle(self) -> None:
-        if self._obstacle and self._controller.syncs.has_synced and not self._findings.obstacle:
-            if self._findings.has_filled:
-                self._weighing.doubt(self._obstacle)
+    def _announce_obstacle(self) -> None:
+        """The run itself names one that the first test has found."""
+        if self._findings.has_filled:
+            self._weighing.doubt(self._obstacle)
+        if self._controller.syncs.has_synced and (self._is_filled or not self._is_forced):
             self._weighing.say_once(f"From now on, the batches stay whole, because {self._obstacle}.")
 
-    def _end_loop_test(self, trace: Trace) -> None:
-        found = self._findings
-        with without_modes(), unrecorded:
-            self._loop.test.end(found)
-            self._loop.compare_older_tensors(found)
-        self._tests_next_epoch |= bool(found.older_tensors) and not found.is_complete
-        latest = self._progress.latest
-        if latest is not None and trace.longest_table >= (latest.source.size or math.inf):
-            found.note_table()
-        self._announce_fill_obstacle()
-
     def _end_test(self) -> None:
-        if self._awaits_formula:
-            self._has_missed_formula = True
+        if self._schedule.awaits_formula:
             self._weighing.doubt("some steps had another loss, which could not be tested")
-        if self._passes and not self._findings.has_samples:
+        if self._schedule.passes and not self._findings.has_samples:
             self._findings.obstacle = self._findings.obstacle or "its loss cannot be followed back to its batch"
-        self._awaits_formula = False
         if self._watcher.trace is not None:
-            self._end_loop_test(self._watcher.trace)
+            with without_modes(), unrecorded:
+                self._loop.end_test(self._watcher.trace, self._findings)
+        if self._obstacle and self._obstacle != self._announced:
+            self._announced = self._obstacle
+            self._announce_obstacle()
         if not self._findings.is_complete and (self._findings.has_sums or self._is_filled) and has_compiled_functions():
             self._needs_whole_batch = True  # It shows whether the compiler hides the sum, or the calls of the model.
             self._loop.watch_compiled()
         self._findings.end_test()
-        self._awaits_whole_batch = self._holds_slices = False
-        self._steps_left = 0
+        self._schedule.end()
         self._watcher.trace = None
         self._shortcuts.end(LOSS_TEST)
-        self._passes = 0
         self._publish()
 
     def _publish(self) -> None:
@@ -434,12 +364,14 @@ class LossCheck:
         keeps_loss = found.has_samples and not found.obstacle
         is_filled = self._is_filled
         is_allowed = keeps_loss and not self._obstacle if is_filled else keeps_loss or self._is_forced
-        is_waiting = self._needs_whole_batch or (is_filled and (self._awaits_formula or self._holds_slices))
+        is_waiting = self._needs_whole_batch or (
+            is_filled and (self._schedule.awaits_formula or self._schedule.holds_slices)
+        )
         self._slices.verdict = LossVerdict(
             may_cut=found.is_complete and is_allowed and not is_waiting,
             keeps_loss=keeps_loss,
             obstacle=self._obstacle,
             fills=self._loop.list_fills() if is_filled else None,
-            whole_steps=_TESTED_STEPS,
+            whole_steps=TESTED_STEPS,
             least_samples=LEAST_FOR_BATCH_NORM if found.has_batch_norm and not self._is_forced else 1,
         )

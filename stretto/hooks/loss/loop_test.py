@@ -63,7 +63,7 @@ class LoopTest:
         self._recording: Recording | None = None
         self._batch: _WholeBatch | None = None
         self._updates = self._updates_before_pass = 0  # Since the batch.
-        self._batches_in_step = 0
+        self._steps: list[int] = []  # That of each batch of the present test.
         self._begun = time.monotonic()
         self._seconds = 0.0
         self.forward: ForwardPass | None = None
@@ -85,7 +85,7 @@ class LoopTest:
                     kept = map_leaves(lambda x: x.to("cpu", copy=True) if isinstance(x, Tensor) else x, content)
                     self._batch = _WholeBatch(current, kept, samples, list_devices(inputs))
         self._recording = Recording(inputs)
-        self._batches_in_step = 1 if self._updates else self._batches_in_step + 1
+        self._steps.append(self._data.controller.counter.global_step)
         self._updates = 0
 
     def end_batch(self) -> None:
@@ -98,6 +98,7 @@ class LoopTest:
         if self._search is not None:
             findings.fill_obstacle = findings.fill_obstacle or self._search.obstacle
         self._search = self._filling.observe = None
+        self._steps = []
 
     def _before_update(self) -> None:
         self._updates += 1
@@ -137,7 +138,8 @@ class LoopTest:
             findings.note_python_numbers(reference, forward.python_numbers)
             findings.older_tensors += [x for x in forward.older_tensors if not x.requires_grad]
             is_cheap = self._seconds < max(_FREE_SECONDS, _PART_OF_TIME * (begun - self._begun))
-            is_due = reference.unchecked or (is_cheap and self._batches_in_step == 1)
+            accumulates = len(set(self._steps)) < len(self._steps)
+            is_due = reference.unchecked or (is_cheap and not accumulates)
             if self._batch is not None and (is_due or findings.has_python_data_in_loop):
                 self._compare(findings, forward, loss, ordinal, self._batch)
                 reference.unchecked = ""

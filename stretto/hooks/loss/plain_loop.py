@@ -21,6 +21,8 @@ from ..intercept.patch import Function
 from ..shared.torch_internals import count_ranks
 from .findings import Findings
 from .loop_test import LoopTest
+from .schedule import Schedule
+from .trace import Trace
 
 _ROUNDING: Final = 1e-4
 
@@ -44,7 +46,10 @@ class PlainLoop:
     ) -> None:
         self._slices = data.slices
         self._controller = data.controller
+        self._progress = data.progress
         self._gather = gather
+        self._tests_next_epoch = False
+        self._misfits: set[str] = set()
         self._allows_short = allows_short
         self.is_plain = is_plain
         self.filling = Filling()
@@ -78,6 +83,30 @@ class PlainLoop:
         )
         self.filling.begin(fill, current, guards)
 
+    def end_batch(self) -> None:
+        self.filling.end()
+        self.test.end_batch()
+
+    def needs_test(self, current: Pass, findings: Findings) -> bool:
+        """A new loader does. So does the second epoch, which may read what the first has left."""
+        if self._tests_next_epoch and findings.has_filled and current is not self._progress.leading:
+            self._tests_next_epoch = False
+            return True
+        return current.source.trains and current.source not in self.filling.layout.batches
+
+    def check_pass(self, findings: Findings, schedule: Schedule, doubt: Callable[[str], None]) -> None:
+        """A module that has computed all rows has counted some samples more often than others, or has mixed them."""
+        filled = self.filling.batch
+        if filled is None or self._controller.orders.is_fast_forwarding or (filled.has_cut and not filled.misfit):
+            return
+        if filled.misfit or not filled.fill.is_even or findings.has_inner_terms:
+            doubt(f"{filled.misfit or 'its model'} has got rows that could not be reduced to the slice")
+        if filled.misfit not in self._misfits:
+            self._misfits.add(filled.misfit)
+            schedule.request()
+        elif filled.misfit and not (schedule.is_due or findings.has_python_data_in_loop):
+            findings.fill_obstacle = "its loop sometimes changes the rows of a batch, as mixup does"
+
     def watch_compiled(self) -> None:
         """A test runs compiled functions eagerly. Afterward, they may hide the calls of the model."""
         self.filling.observe = self._on_visible_call
@@ -92,7 +121,15 @@ class PlainLoop:
             self.filling.observe = None
             findings.fill_obstacle = findings.fill_obstacle or "a compiled function hides the calls of its model"
 
-    def compare_older_tensors(self, findings: Findings) -> None:
+    def end_test(self, trace: Trace, findings: Findings) -> None:
+        self.test.end(findings)
+        self._compare_older_tensors(findings)
+        self._tests_next_epoch |= bool(findings.older_tensors) and not findings.is_complete
+        latest = self._progress.latest
+        if latest is not None and trace.longest_table >= (latest.source.size or math.inf):
+            findings.note_table()
+
+    def _compare_older_tensors(self, findings: Findings) -> None:
         """A tensor that no tested step has made is no constant: each machine may have made it from its own slices."""
         if not (findings.older_tensors and findings.has_filled and self._can_gather):
             return

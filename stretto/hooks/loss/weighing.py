@@ -76,7 +76,7 @@ class Weighing:
     def _use_count(self, weights: Weights, loss: Tensor, ordinal: int, batch: Batch) -> str:
         if weights.count is None and weights.doubt:
             self._count(self._estimate(ordinal, batch), batch)  # (the other machines may have counts)
-        elif weights.count is None and self._slices.verdict.fills is not None:
+        elif weights.count is None and self._slices.fills is not None:
             self._count_of_sample[ordinal] = 1.0  # A sum over all rows must count like one over filled rows.
             self._count(batch.samples, batch)
         elif weights.count is None:

@@ -169,7 +169,7 @@ class LoopPast(Past):
 
     def _on_batch(self, current: Pass, _: object) -> None:
         slices = self._data.slices
-        is_whole = self._mode.replays and current.divided and (slices.latest is None or slices.verdict.fills)
+        is_whole = self._mode.replays and current.divided and (slices.latest is None or slices.fills)
         self._mode.whole_batch = slices.count_rows(current) if is_whole else None
         if not current.divided or self._mode.thread is None:
             return

@@ -259,7 +259,7 @@ class Rank:
         """All-reduce. A loop with filled slices then has the loss of the whole batch, so all machines decide alike."""
         slices = self._data.slices
         own = self.backward.loss  # That waits for the device, whose time belongs to the step.
-        if own is None or not slices.are_cut or slices.verdict.fills is None or self._controller.orders.has_whole_steps:
+        if own is None or not slices.are_cut or slices.fills is None or self._controller.orders.has_whole_steps:
             self.gradients.complete()
             return
         scale = self._controller.work.loss_scale(slices.latest)
