@@ -107,6 +107,7 @@ def evaluate_with_mask(m, b):
 
 
 EXACT = {
+    "a sum that warms up": lambda: Script(lambda m, b: classify(m, b) + b.step // 3 * b.step * errors(m, b).sum()),
     "an evaluation with a constant mask": lambda: with_model(torch.mul, evaluate_with_mask),
     "a list of lengths": lambda: with_model(
         lambda x, lengths: x.sum(1) / torch.tensor(lengths)[:, None],
@@ -244,6 +245,15 @@ def test_a_model_that_counts_in_an_object_is_not_called_again():
 
     machine = Machine(with_model(schedule := Schedule()), 0, fills=True)
     assert schedule.calls == 6 and "changes Model.inner" in machine.deviation.details[0]
+
+
+def test_noise_between_two_passes_is_repeated_too():
+    def losses(m, b):
+        yield classify(m, b)
+        yield m(torch.randn(len(b.x), 6)).square().mean()
+
+    machine = Machine(Script(losses), 0, fills=True)
+    assert all(machine.slices[4:]) and machine.deviation is None
 
 
 def test_the_noise_of_a_loop_fits_the_repeated_outputs():

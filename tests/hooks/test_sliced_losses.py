@@ -19,6 +19,7 @@ from support.sliced_losses import (
     center,
     classify,
     concatenate,
+    contrast,
     drop_unreadable,
     errors,
     hide_and_sort,
@@ -265,3 +266,20 @@ def test_a_slice_without_labels_has_no_weight_although_its_factor_is_infinite():
 
     offers = [offer for offer, _ in Machine(Script(loss), 0).offers]
     assert offers[3].tokens > 0 and offers[4].tokens == 0
+
+
+def test_memory_that_a_custom_kernel_has_filled_is_no_constant():
+    def loss(m, b):
+        keys = torch.empty_like(b.x)
+        keys.numpy()[:] = b.x.numpy()
+        return contrast(m(b.x), keys)
+
+    assert "a custom kernel" in Machine(Script(loss), 0).recipe.loss_obstacle
+
+
+def test_the_further_results_of_cudnn_mix_no_samples():
+    x = torch.tensor([1, 2, 3]).view(1, 3, 1)
+    rnn = Operation("cudnn_rnn", torch.ops.aten._cudnn_rnn.default, {"input": x}, [x], torch.Tensor.byte)
+    ctc = Operation("cudnn_ctc_loss", torch.ops.aten._cudnn_ctc_loss.default, {}, [x], torch.Tensor.byte)
+    assert not label_result(rnn, torch.zeros(99)).any()
+    assert (label_result(ctc, torch.zeros(5, 3, 4)) == x).all()

@@ -110,6 +110,13 @@ def workers_by_machine():
     model(x.requires_grad_()).sum().backward()  # as for a saliency map
 
 
+def with_dropout():
+    model, optimizer, loader = set_up(nn.Dropout())
+    for _ in range(2):
+        for x in loader:
+            update(optimizer, model(x), x[:, :1])
+
+
 def own_gradients():
     model, optimizer, loader = set_up()
     for x in loader:

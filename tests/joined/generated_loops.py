@@ -148,6 +148,12 @@ def train(model, teacher, loader):
                 continue
             if "skips by item" in L.habits and math.isnan(loss.item()):
                 continue
+            if (
+                "begins to skip" in L.habits
+                and schedule.last_epoch > 4
+                and math.isinf((loss / (indices % 50).min()).item())
+            ):
+                continue
             optimizer.zero_grad()
             scaler.scale(loss).backward()
             if "clips" in L.habits:

@@ -96,3 +96,8 @@ def test_scripts_that_stop_in_different_steps_get_no_claim(run, first, accumulat
     said = run("stops_by_itself", first=first, accumulate=accumulate).said
     assert "ended in different steps" in said and CLAIM not in said and "Train longer" not in said
     assert first or "have shared 10 steps, and have missed no sample" in said
+
+
+def test_dropout_that_differs_by_machine_passes_a_later_comparison(run):
+    said = run("with_dropout").said
+    assert "slice each batch" in said and CLAIM in said

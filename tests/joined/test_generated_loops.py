@@ -63,3 +63,8 @@ def test_all_machines_skip_the_batch_that_one_skips_and_evaluate_all_samples(che
 def test_a_table_that_each_machine_has_made_of_its_own_slices_ends_them(check):
     said = check(habits=("table from a list",))
     assert "differs by machine" in said and "It matches" not in said
+
+
+def test_a_guard_that_begins_after_the_test_also_holds_for_all_machines(check):
+    said = check(habits=("begins to skip",))
+    assert "slice each batch" in said and "It matches" in said

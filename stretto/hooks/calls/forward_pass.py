@@ -105,6 +105,12 @@ class ForwardPass:
         return [module for one in self._statements if (module := one.call.find_module()) is not None]
 
     @property
+    def has_hidden_dropout(self) -> bool:
+        """Whether no repetition can give the same loss. cuDNN keeps an RNN's dropout state outside the generator."""
+        layers = (layer for module in self.modules for layer in module.modules() if isinstance(layer, nn.RNNBase))
+        return any(x.training and x.dropout and x.num_layers > 1 and _uses_cudnn(x) for x in layers)
+
+    @property
     def older_tensors(self) -> list[Tensor]:
         """Those that the loss depends on, and that were neither in the batch nor made by a recorded call."""
         return [x for one in self._statements for x in leaves(one.call.arguments) if isinstance(x, Tensor)]
@@ -151,3 +157,7 @@ class ForwardPass:
                     del values[number]
         loss: Tensor = self._loss.look_up(values)
         return loss
+
+
+def _uses_cudnn(layer: nn.Module) -> bool:
+    return any(map(torch.backends.cudnn.is_acceptable, layer.parameters()))

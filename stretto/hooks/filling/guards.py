@@ -14,6 +14,8 @@ from typing import Any, Final
 
 from torch import Tensor
 
+from ..shared.torch_internals import find_base
+
 READ: Final = "local_scalar_dense"
 """The operation behind ``item()``, ``float()`` and ``bool()``."""
 
@@ -23,6 +25,10 @@ def is_check(name: str, args: Any) -> bool:
     if name in ("lt", "le", "gt", "ge"):
         return bool(args[0].requires_grad and not args[0].ndim)
     return name in ("isnan", "isinf") or (name in ("eq", "ne") and args[0] is args[1])
+
+
+def _is_loss(x: Tensor) -> bool:
+    return x.grad_fn is not None and not x.ndim and find_base(x) is x
 
 
 class ReadCounter:
@@ -64,17 +70,17 @@ class Guards:
     def follow(self, name: str, args: Any, result: Any, has_tokens: Callable[[], bool]) -> Any:
         """Return the result that the script gets of an operation. A mean over no token is NaN only in its slice."""
         if is_check(name, args):
-            self._examined.append(args[0].detach())
+            self._examined.append(args[0])
         if name != READ:
             return result
         x = args[0]
         key = self._reads.identify(result)
         examined, self._examined = self._examined, []
-        if key in self._usual and isinstance(result, bool) and examined:
-            is_unusual = result != self._usual[key]
-            is_broken = is_unusual and not all(one.isfinite().all() for one in examined) and has_tokens()
+        is_untested = not self._usual and self._mean is None  # as after a warm-up
+        if isinstance(result, bool) and examined and (key in self._usual or (is_untested and _is_loss(examined[0]))):
+            is_broken = not all(one.isfinite().all() for one in examined) and has_tokens()
             x.data.fill_(result := self._vote(key, result, is_broken=is_broken))
-        elif key in self._usual and isinstance(result, float):
+        elif isinstance(result, float) and (key in self._usual or (is_untested and _is_loss(x))):
             self._mean = x, result, self._average(key, result, has_tokens=has_tokens())
         if self._mean is not None and x.data_ptr() == self._mean[0].data_ptr() and repr(result) == repr(self._mean[1]):
             return self._mean[2]
@@ -89,7 +95,7 @@ class Guards:
         if len(set(answers)) == 1:
             return own
         self._on_overruled(any(are_broken))
-        return not self._usual[key]
+        return bool(answers[are_broken.index(True)]) if any(are_broken) else not self._usual.get(key)
 
     def _average(self, key: object, own: float, *, has_tokens: bool) -> float:
         parts = [part for part in self._exchange(key, own, self._fraction * has_tokens) if part[1]]

@@ -68,6 +68,7 @@ class Filling:
         points.MODULE_CALL.set(Feature.FILLING, self._on_module)
         points.NEXT_BATCH.set(Feature.FILLING, self._load)
         points.BEFORE_UPDATE.set(Feature.FILLING, self.pause)
+        points.AFTER_SYNC.set(Feature.FILLING, self.await_noise)
         points.EPOCH_END.set(Feature.FILLING, self.end)
 
     def begin(self, fill: Fill, current: Pass | None = None, guards: Guards | None = None) -> None:
@@ -79,6 +80,10 @@ class Filling:
         """Leave the operations alone until a model is trained on this batch again."""
         if self.batch is not None:
             self.batch.operations.stop()
+
+    def await_noise(self) -> None:
+        if self.batch is not None and not points.BACKWARD.is_running:
+            self.batch.operations.await_noise()
 
     def end(self) -> None:
         self.pause()
@@ -121,7 +126,7 @@ class Filling:
         with unrecorded:
             result = self._call(batch, module, (args, kwargs), lambda x: proceed(module, *x[0], **x[1]))
         if was_on or (torch.is_grad_enabled() and module.training):
-            batch.operations.start()
+            batch.operations.start(has_outputs=True)
         return result
 
     def _call(self, batch: FilledBatch, module: nn.Module, arguments: Any, call: Callable[[Any], Any]) -> Any:

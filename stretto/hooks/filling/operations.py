@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from ..intercept.tensors import enter_dispatch_mode
-from ..shared.torch_internals import TorchDispatchMode, innermost_dispatch_mode, name_operation
+from ..shared.torch_internals import TorchDispatchMode, has_compiled_functions, innermost_dispatch_mode, name_operation
 from ..shared.unrecorded import unrecorded
 from .guards import Guards
 from .layouts import LoopLayout
@@ -55,15 +55,28 @@ class LoopOperations(TorchDispatchMode):
         self._layout = layout
         self._fill = fill
         self._guards = guards
-        self._counts_tokens = has_masks and (guards is not None or not fill.is_even)
+        self._counts_tokens = has_masks and (bool(layout.guards) or not fill.is_even)
         self._draws = Counter[object]()
         self._counts: list[tuple[Tensor, Tensor]] = []  # Of the filled batch, and of its slice.
         self._entered: ExitStack | None = None
+        self._is_in_forward = False
         self.is_on = False
 
-    def start(self) -> None:
+    def start(self, *, has_outputs: bool = False) -> None:
+        """Once the loop ``has_outputs``, a guard may come that no test has seen. A mode would stop the compiler."""
+        self._is_in_forward = True
+        may_guard = self._guards is not None and (self._layout.guards or (has_outputs and not has_compiled_functions()))
+        self._enter(is_needed=bool(self._counts_tokens or self._layout.draws or may_guard))
+
+    def await_noise(self) -> None:
+        """A GAN draws some between its passes."""
+        if self._layout.draws - self._draws:
+            self._is_in_forward = False
+            self._enter(is_needed=True)
+
+    def _enter(self, *, is_needed: bool) -> None:
         self.is_on = True
-        if self._entered is None and (self._counts_tokens or self._layout.draws or self._guards):
+        if self._entered is None and is_needed:
             self._entered = ExitStack()
             enter_dispatch_mode(self, self._entered)
 
@@ -97,7 +110,9 @@ class LoopOperations(TorchDispatchMode):
             result.copy_(key[0].take(result, self._fill.size, self._fill.sources))
         if self._counts_tokens and (found := identify_count(name, args, result)):
             self._count(name, args, *found)
-        return result if self._guards is None else self._guards.follow(name, args, result, self._has_tokens)
+        if self._guards is None or not self._is_in_forward:
+            return result
+        return self._guards.follow(name, args, result, self._has_tokens)
 
     def _has_tokens(self) -> bool:
         return all(own for _, own in self._counts)

@@ -25,6 +25,7 @@ MODULE_CALL = ModuleCall(
         Feature.RECORDING,  # In a few steps, records the call, to repeat it on slices or on a whole batch.
         Feature.FILLING,  # Proceeds with the real rows of a filled slice, and fills the outputs.
         Feature.MICRO_BATCHES,  # For another machine's micro-batch, returns placeholders that it can compute later.
+        Feature.LOSS_WEIGHTS,  # While a test runs a compiled model eagerly, keeps its activations on the host.
     ],
 )
 BACKWARD = Backward(
@@ -88,7 +89,7 @@ STEP_END = Event(
 AFTER_UPDATE = Event(order=[Feature.TURN_TAKING, Feature.REPLAY])
 BEFORE_FIRST_SYNC = Event(order=[Feature.MICRO_BATCHES])
 # Also after an update that needed no sync point.
-AFTER_SYNC = Event(order=[Feature.REPLAY, Feature.TURN_TAKING, Feature.RECORDING])
+AFTER_SYNC = Event(order=[Feature.REPLAY, Feature.TURN_TAKING, Feature.RECORDING, Feature.FILLING])
 EPOCH_END = Event(order=[Feature.FILLING, Feature.TURN_TAKING, Feature.REPLAY])
 ZERO_GRAD = Event("torch.optim:Optimizer.zero_grad", "torch.nn:Module.zero_grad", order=[Feature.RANK])
 

@@ -260,9 +260,12 @@ class LossCheck:
             self._loop.check_pass(self._findings, self._schedule, self._weighing.doubt)
         self._ordinal += 1
         has_failed = self._obstacle if self._findings.is_complete else self._findings.obstacle
-        if has_failed or self._schedule.has_enough_passes:
+        # A compiled model must not run eagerly for longer than it has to.
+        is_enough = self._loop.test.accumulates and not self._findings.is_complete and has_compiled_functions()
+        if has_failed or is_enough or self._schedule.has_enough_passes:
             self._end_test()
         self._watcher.update()
+        self._loop.filling.await_noise()
 
     @property
     def _ordinal_of_loss(self) -> int:

@@ -61,8 +61,8 @@ class GradientComparison:
         self._parameters = [*dict.fromkeys(p for p in (*held, *forward.older_tensors) if p.requires_grad and p.is_leaf)]
 
     @contextmanager
-    def prepared(self, batch: Any, *, has_new_weights: bool) -> Iterator[None]:
-        """Surround :meth:`compare` with it. A GAN ``has_new_weights`` in one model by its second loss.
+    def prepared(self, batch: Any, expected: float | None) -> Iterator[None]:
+        """Surround :meth:`compare` with it. No loss is ``expected`` after an update, as by the second loss of a GAN.
 
         Raises:
             RepeatError: the calls must not be repeated, or do not give the script's loss for its ``batch``.
@@ -74,7 +74,8 @@ class GradientComparison:
             enter_dispatch_mode(CopiedGenerators(), stack)  # type: ignore[no-untyped-call]
             with self._forward.isolated(), self._filling.repeating(None):
                 again = self._forward.run(self._place(batch), follows_sizes=False, prepare=_restore).item()
-            if not (has_new_weights or math.isclose(again, self._loss.item(), rel_tol=1e-4, abs_tol=1e-7)):
+            is_equal = expected is None or math.isclose(again, expected, rel_tol=1e-4, abs_tol=1e-7)
+            if not (is_equal or self._forward.has_hidden_dropout):
                 raise RepeatError("its forward pass gives another loss when it is repeated")
             yield
 

@@ -24,6 +24,7 @@ from ..filling.rows import Fill
 from ..intercept import points
 from ..shared.features import Feature
 from ..shared.torch_internals import without_modes
+from ..shared.unrecorded import unrecorded
 from .comparison import GradientComparison, MismatchError
 from .findings import Findings
 from .row_search import RowSearch
@@ -63,10 +64,17 @@ class LoopTest:
         self._recording: Recording | None = None
         self._batch: _WholeBatch | None = None
         self._updates = self._updates_before_pass = 0  # Since the batch.
-        self._steps: list[int] = []  # That of each batch of the present test.
+        self._steps: dict[int, int] = {}  # That of each trained batch of the present test, by its number.
+        self._batches = 0
+        self._own_loss: float | None = None  # The all-reduce replaces it in the script's tensor.
         self._begun = time.monotonic()
         self._seconds = 0.0
         self.forward: ForwardPass | None = None
+
+    @property
+    def accumulates(self) -> bool:
+        """Whether the present test has seen backward passes for two batches of one step."""
+        return len(set(self._steps.values())) < len(self._steps)
 
     def begin_batch(self, trace: Trace, current: Pass, content: Any, samples: int, *, may_fill: bool) -> None:
         """Call it for each whole batch that the trace has labeled."""
@@ -85,7 +93,7 @@ class LoopTest:
                     kept = map_leaves(lambda x: x.to("cpu", copy=True) if isinstance(x, Tensor) else x, content)
                     self._batch = _WholeBatch(current, kept, samples, list_devices(inputs))
         self._recording = Recording(inputs)
-        self._steps.append(self._data.controller.counter.global_step)
+        self._batches += 1
         self._updates = 0
 
     def end_batch(self) -> None:
@@ -98,7 +106,7 @@ class LoopTest:
         if self._search is not None:
             findings.fill_obstacle = findings.fill_obstacle or self._search.obstacle
         self._search = self._filling.observe = None
-        self._steps = []
+        self._steps = {}
 
     def _before_update(self) -> None:
         self._updates += 1
@@ -117,6 +125,9 @@ class LoopTest:
             self._search.on_backward(loss)
         if self._recording is not None:
             self._recording.is_paused = True
+            with without_modes(), unrecorded:
+                self._own_loss = loss.item() if isinstance(loss, Tensor) and loss.numel() == 1 else None
+            self._steps.setdefault(self._batches, self._data.controller.counter.global_step)
         try:
             yield
         finally:
@@ -138,8 +149,7 @@ class LoopTest:
             findings.note_python_numbers(reference, forward.python_numbers)
             findings.older_tensors += [x for x in forward.older_tensors if not x.requires_grad]
             is_cheap = self._seconds < max(_FREE_SECONDS, _PART_OF_TIME * (begun - self._begun))
-            accumulates = len(set(self._steps)) < len(self._steps)
-            is_due = reference.unchecked or (is_cheap and not accumulates)
+            is_due = reference.unchecked or (is_cheap and not self.accumulates)
             if self._batch is not None and (is_due or findings.has_python_data_in_loop):
                 self._compare(findings, forward, loss, ordinal, self._batch)
                 reference.unchecked = ""
@@ -165,7 +175,7 @@ class LoopTest:
             raise RepeatError(findings.fill_obstacle)
 
         comparison = GradientComparison(forward, loss, batch.devices, self._filling)
-        with comparison.prepared(batch.content, has_new_weights=self._updates > 0):
+        with comparison.prepared(batch.content, None if self._updates else self._own_loss):
             trial = take_rows(batch.content, layout, batch.samples)
             collated = self._collate_anew(batch, layout)
             has_other_sizes = collated is not None and collated.has_other_shapes(layout)

@@ -78,7 +78,7 @@ class PlainLoop:
         usual = self.filling.layout.guards
         guards = (
             Guards(usual, self._slices.latest or 0.0, self._gather, on_overruled)
-            if usual and self._can_gather
+            if self._can_gather and not self._controller.orders.has_whole_steps
             else None
         )
         self.filling.begin(fill, current, guards)
@@ -100,7 +100,7 @@ class PlainLoop:
         if filled is None or self._controller.orders.is_fast_forwarding or (filled.has_cut and not filled.misfit):
             return
         if filled.misfit or not filled.fill.is_even or findings.has_inner_terms:
-            doubt(f"{filled.misfit or 'its model'} has got rows that could not be reduced to the slice")
+            doubt(f"{filled.misfit or 'its model'} has got other inputs than the repeated samples of a slice")
         if filled.misfit not in self._misfits:
             self._misfits.add(filled.misfit)
             schedule.request()

@@ -187,7 +187,10 @@ class RowSearch:
         if self._filling.is_loading:
             return
         is_in_loop = not (points.MODULE_CALL.is_running or is_in_backward())
-        if is_in_loop and self._is_in_forward:
+        if is_in_loop and (draw := identify_draw(call.name, result, self._samples)):
+            self._draws[draw] += 1
+            self._trace.label_rows(result, draw[0].dim)
+        elif is_in_loop and self._is_in_forward:
             self._watch_forward(call, args, result)
         inputs = {x.untyped_storage() for x in call.inputs if self._trace.has_samples(x)}
         outputs = {x.untyped_storage() for x in list_tensors(result) if self._trace.has_samples(x)}
@@ -210,10 +213,7 @@ class RowSearch:
             self._refuse("it uses weights outside the call of a module, as after model.forward(x) in place of model(x)")
 
     def _watch_forward(self, call: Operation, args: Any, result: Any) -> None:
-        if draw := identify_draw(call.name, result, self._samples):
-            self._draws[draw] += 1
-            self._trace.label_rows(result, draw[0].dim)
-        elif call.name == READ:
+        if call.name == READ:
             key = self._reads.identify(result)
             if type(result) is float and is_mixed(self._trace.read(args[0])):
                 self._numbers.append(_Number(key, args[0].untyped_storage(), args[0].requires_grad))

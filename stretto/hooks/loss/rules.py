@@ -98,7 +98,9 @@ def _by_rows(call: Operation, result: Tensor) -> Tensor:
 
 
 def _ctc(call: Operation, result: Tensor) -> Tensor:
-    return _keep_dim(call, call.inputs[0], 1).view(-1, *[1] * (result.dim() - 1))
+    """The second result of cuDNN is the gradient, which has the time first."""
+    rows = _keep_dim(call, call.inputs[0], 1)
+    return rows.view(-1, 1) if "cudnn" in call.name and result.dim() > 1 else rows.view(-1, *[1] * (result.dim() - 1))
 
 
 def _pack(call: Operation, result: Tensor) -> Tensor:
@@ -117,7 +119,9 @@ def _recurrent(call: Operation, result: Tensor) -> Tensor:
     """The states have their batch in the second to last dimension. oneDNN always gets the sequence first."""
     x = call.inputs[0]
     sizes = call.arguments.get("batch_sizes")
-    if x.dim() != (2 if sizes else 3) or result.dim() < 2:
+    if result.dim() < 2:  # cuDNN also returns a workspace, and the very buffer that holds the parameters.
+        return uniform(NONE)
+    if x.dim() != (2 if sizes else 3):
         return _mix(call, result)
     states = [one for name, one in call.arguments.items() if name[:2] in ("hx", "cx") and one is not None]
     rows = merge(uniform(NONE, 1), *(_keep_dim(call, one, one.dim() - 2) for one in states))
@@ -233,7 +237,7 @@ _RULES: Final[dict[_Rule, str]] = {
     _elementwise: (
         r"to_copy|clone|native_dropout|bernoulli|normal|poisson|masked_fill|where|tril|triu|floor_divide|complex|polar"
         r"|(hard(swish|sigmoid|tanh)|leaky_relu|[cg]?elu|mish|softplus|threshold|prelu_kernel)(_backward)?"
-        r"|log_sigmoid_forward|rrelu_with_noise|rsub|eq|ne|[lg][te]|abs|i?(and|or)"
+        r"|log_sigmoid_forward|rrelu_with_noise|rsub|eq|ne|[lg][te]|abs|i?(and|or)|pin_memory"
     ),
     _elementwise_loss: r"(mse|smooth_l1|huber|soft_margin)_loss|binary_cross_entropy(_with_logits)?",
     _along_dims: (

@@ -106,6 +106,7 @@ class Trace:
         self._has_read_batch = False  # Whether the script has a statistic of this batch in Python.
         self.failure = ""
         self._made = WeakSet[Any]()
+        self._unwritten = WeakSet[Any]()  # New memory for samples, which no operation has filled.
         self.longest_table = 0
         self.observe: Callable[[Operation, Any, Any], None] = lambda *_: None
 
@@ -153,6 +154,7 @@ class Trace:
             self.failure = self.failure or str(operation)
 
     def _follow(self, call: Operation, result: Any) -> None:
+        self._follow_kernels(call, result)
         sources = [self._find(x) for x in call.inputs]
         has_samples = any(one.labels is not None for one in sources)
         if call.name == "local_scalar_dense" and sources[0].mixed_by:
@@ -174,6 +176,18 @@ class Trace:
                 self._note_view(call, x)
             else:
                 self._follow_samples(call, x, sources)
+
+    def _follow_kernels(self, call: Operation, result: Any) -> None:
+        """Memory that is read before any operation has written it was filled by a kernel, such as one of Triton."""
+        outputs = [x for x in tree_leaves(result) if isinstance(x, Tensor) and is_dense(x)]
+        if "empty" in call.name:
+            is_like_samples = any(map(self.has_samples, call.inputs))
+            self._unwritten |= {x.untyped_storage() for x in outputs if is_like_samples or x.shape[:1] == (self._rows,)}
+        elif self._unwritten and not (_is_view(call) or call.name.endswith("_like") or call.name.startswith("new_")):
+            self._unwritten -= {x.untyped_storage() for x in outputs}
+            for x in call.inputs:
+                if is_dense(x) and x.untyped_storage() in self._unwritten and x is not call.arguments.get("noise"):
+                    self._write(x, uniform(MIXED)).mixed_by = "a custom kernel"
 
     def _note_view(self, call: Operation, x: Tensor) -> None:
         shape = tuple(call.inputs[0].shape)
@@ -300,7 +314,7 @@ class Trace:
 
     def _may_have_record(self, x: object) -> bool:
         if isinstance(x, Tensor):
-            return is_dense(x) and x.untyped_storage() in self._records
+            return is_dense(x) and (x.untyped_storage() in self._records or x.untyped_storage() in self._unwritten)
         return isinstance(x, (list, tuple))
 
     def _find(self, x: Tensor) -> _Record:

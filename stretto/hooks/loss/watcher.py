@@ -3,13 +3,29 @@
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, ExitStack
-from typing import Any
+from typing import Any, Final
 
-from ..intercept.patch import assigned
+import torch
+from torch import Tensor, nn
+
+from ..intercept import points
+from ..intercept.patch import Function, assigned
 from ..intercept.tensors import enter_dispatch_mode, force_eager
-from ..shared.torch_internals import TorchDispatchMode, innermost_dispatch_mode, without_modes
+from ..shared.features import Feature
+from ..shared.torch_internals import (
+    TorchDispatchMode,
+    has_compiled_functions,
+    has_saving_hooks,
+    has_storage,
+    innermost_dispatch_mode,
+    is_in_backward,
+    is_transforming,
+    without_modes,
+)
 from ..shared.unrecorded import unrecorded
 from .trace import Trace
+
+_SMALL: Final = 1 << 10
 
 
 class Watcher(TorchDispatchMode):
@@ -45,8 +61,25 @@ class Watcher(TorchDispatchMode):
         if force_eager(entered):
             enter_dispatch_mode(self, entered)
             self._entered = entered
+            if has_compiled_functions():
+                points.MODULE_CALL.set(Feature.LOSS_WEIGHTS, self._offload)
+                entered.callback(points.MODULE_CALL.set, Feature.LOSS_WEIGHTS, None)
         else:
             trace.failure = "torch.compile"
+
+    def _offload(self, proceed: Function, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+        """A model saves more activations when it runs eagerly, so they wait on the host. The batch fits as compiled."""
+        held = {x.untyped_storage() for x in nn.Module.parameters(module) if has_storage(x) and not x.is_cpu}
+        if not (held and self.is_watching) or is_in_backward() or is_transforming() or has_saving_hooks():
+            return proceed(module, *args, **kwargs)
+
+        def pack(x: Tensor) -> tuple[Tensor, torch.device]:
+            is_activation = type(x) is Tensor and has_storage(x) and x.untyped_storage() not in held
+            with without_modes():
+                return x.detach().cpu() if is_activation and x.numel() > _SMALL else x.detach(), x.device
+
+        with torch.autograd.graph.saved_tensors_hooks(pack, lambda packed: packed[0].to(packed[1])):
+            return proceed(module, *args, **kwargs)
 
     @unrecorded
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:

@@ -153,6 +153,7 @@ class _TermReference:
 
         Sums and means alike then count like a mean over the slice. Only a count of tokens needs a correction.
         """
+        self.has_unknown_factor = False  # No factor can follow the size of a slice that the loop does not see.
         fill = filled.fill
         of_samples = [_Divisor(samples, self._samples, follows_samples=True)]
         if len(term.counts) > 1 or not all(one.follows_samples for one in divisors[len(term.counts) :]):

@@ -22,9 +22,12 @@ from ..script.gradients.tiled import are_zero, parameters_of
 from ..script.rank import Rank
 from ..shared.features import Feature
 from ..shared.generator_states import list_generator_owners
+from ..shared.reasons import Cause, because
 from ..shared.torch_internals import count_ranks, without_modes
 
 _ROUNDING: Final = 1e-6
+_NOISE: Final = 0.2
+_HIDDEN_DROPOUT: Final = "the dropout of its RNN allowed only a rough check of a step that was taken over"
 _LEAST_COSINE: Final = 0.999
 """The weight of a slice changes how bfloat16 rounds its gradients."""
 
@@ -124,6 +127,11 @@ class WholeBatch:
             except (RuntimeError, ValueError, IndexError):  # (a size does not fit)
                 return False
             self._filling.pause()
+            if forward.has_hidden_dropout and math.isclose(
+                loss.item(), self._rank.backward.loss or 0.0, rel_tol=_NOISE
+            ):
+                self._controller.training.note_deviation(because(Cause.INEXACT_SLICES, _HIDDEN_DROPOUT))
+                return True
             if not (loss and math.isclose(loss.item(), self._rank.backward.loss or 0.0, rel_tol=_ROUNDING)):
                 return False
             # The script may have begun to detach or to reverse a gradient. But sums and means differ in weight.
