@@ -190,7 +190,7 @@ WHOLE = {
     ),
     "a sum in the model": (lambda: with_model(torch.sum, lambda m, b: m(b.x) / len(b.x)), "returns a sum"),
     "forward()": (lambda: Script(lambda m, b: m.forward(b.x).square().mean()), "weights outside"),
-    "a table": (with_table, "into a table"),
+    "a table": (with_table, "keeps a table"),
     "a kept activation": (with_kept_activation, "does not return"),
 }
 

@@ -126,6 +126,8 @@ def compute_logits(model, teacher, table, words, sizes, indices):
         logits = logits.view(L.batch, -1, WORDS)
     if "temperature" in L.habits:
         logits = logits * model.temperature
+    if "prior" in L.habits:
+        return logits + table
     return logits + table[indices, None] if {"table", "table from a list"} & {*L.habits} else logits
 
 
@@ -134,7 +136,7 @@ def train(model, teacher, loader):
     optimizer = torch.optim.SGD(model.parameters(), 0.1, 0.5)
     schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
     scaler = torch.amp.GradScaler("cpu", enabled="scaler" in L.habits)
-    table = torch.zeros(L.samples, WORDS)
+    table = torch.zeros(WORDS) if "prior" in L.habits else torch.zeros(L.samples, WORDS)
     for _ in range(3):
         sums, kept = Counter(), []
         model.train()
@@ -171,6 +173,8 @@ def train(model, teacher, loader):
             sums["accuracy"] += (logits.argmax(2) == labels)[:, 0].sum().item()
         for indices, values in kept:
             table = table.index_put((indices,), values)
+        if "prior" in L.habits:
+            table = logits[:, 0].detach().mean(0)
         model.eval()
         with torch.set_grad_enabled("evaluates on its loader" in L.habits):
             for words, labels, sizes, _ in loader:

@@ -35,7 +35,9 @@ def check(join, monkeypatch):
         )
         is_harmless = set(loop.habits) <= set(generated_loops.HARMLESS)
         if is_harmless:
-            assert "slice each batch" in ended.said and "It matches" in ended.said
+            assert "slice each batch" in ended.said
+            may_lose_nan = loop.failure and any(habit.startswith("skips") for habit in loop.habits)
+            assert "It matches" in ended.said or (may_lose_nan and "of its samples" in ended.said)
             assert loop.failure or joined["rows"] < alone["rows"]
         if "It matches" in ended.said:
             assert (joined["weights"] - alone["weights"]).abs().max() < 1e-4
@@ -60,11 +62,15 @@ def test_all_machines_skip_the_batch_that_one_skips_and_evaluate_all_samples(che
     check(habits=("skips", "evaluates on its loader"), workers=2)
 
 
-def test_a_table_that_each_machine_has_made_of_its_own_slices_ends_them(check):
-    said = check(habits=("table from a list",))
+def test_a_tensor_that_each_machine_has_made_of_its_own_slices_ends_them(check):
+    said = check(habits=("prior",))
     assert "differs by machine" in said and "It matches" not in said
 
 
 def test_a_guard_that_begins_after_the_test_also_holds_for_all_machines(check):
     said = check(habits=("begins to skip",))
     assert "slice each batch" in said and "It matches" in said
+
+
+def test_a_skip_beside_a_lost_machine_leaves_no_sample_out(check):
+    check(seed=1071)

@@ -46,6 +46,15 @@ class LossVerdict(NamedTuple):
     whole_steps: frozenset[int] = frozenset()
 
 
+class _Place(NamedTuple):
+    """Where a slice comes from, and the step for which it was cut."""
+
+    source: Source
+    order: Order
+    number: int
+    step: int
+
+
 class Slices:
     """The slices that this rank's loaders have cut. The test of the loss writes ``verdict``."""
 
@@ -56,7 +65,7 @@ class Slices:
         self._passes: dict[Source, Pass] = {}
         self._sizes: dict[Source, int] = {}
         self._batches_ahead = 0
-        self._places: dict[int, tuple[Source, Order, int]] = {}  # Of the recent slices, by their keys.
+        self._places: dict[int, _Place] = {}  # Of the recent slices, by their keys.
         self._key = 0
         self._keeps_next_whole = False
         self.verdict = LossVerdict()
@@ -134,11 +143,13 @@ class Slices:
         """Return what the script gets of a batch that a loader has loaded."""
         if not isinstance(batch, (Substitute, FilledSlice)):
             return batch
-        source, order, number = self._places[batch.key]
+        source, order, number, step = self._places[batch.key]
         if isinstance(batch, FilledSlice):
-            if order.withheld is None or order is not source.order:
+            # The workers may have cut it before the pass has turned out to evaluate, or the loop has skipped a batch.
+            is_outdated = order.withheld is not None or not self._has_same_machines(step)
+            if not (is_outdated and order is source.order and can_load_again(self._passes[source].find_loader())):
                 return batch.batch
-            order.keep_whole(number)  # The workers have cut it before the pass has turned out to evaluate.
+            order.keep_whole(number)
             return self.load_whole(self._passes[source], number)
         if number not in order.filled:
             order.slices[number] = 0.0
@@ -147,6 +158,13 @@ class Slices:
         if count_ranks() > 1:
             self._controller.training.note_deviation(because(Cause.INEXACT_SLICES, "its collate_fn drops samples"))
         return batch.batch
+
+    def _has_same_machines(self, step: int) -> bool:
+        """Return whether the step in progress is divided like this one."""
+        orders = self._controller.orders
+        if (now := self._controller.counter.current_step) == step or orders.is_fast_forwarding:
+            return True
+        return orders.assignment_for(step, 1) == orders.assignment_for(now, 1) and not orders.keeps_whole(now)
 
     @property
     def latest(self) -> float | None:
@@ -194,19 +212,20 @@ class Slices:
                 own = range(recorded)
                 fills = None
         own = own or range(2)  # (the script needs a batch, and batch norm a pair)
+        place = _Place(source, order, len(order.slices) - 1, step)
         order.sizes.append(len(indices := batch[own.start : own.stop]))
         if fills is not None and len(indices) < len(batch):
-            order.filled[len(order.slices) - 1] = len(batch)
-            found = self._add_whole(indices, batch, source, order)
+            order.filled[place.number] = len(batch)
+            found = self._add_whole(indices, batch, place)
             found.fill = partial(fills[source], len(indices), len(batch))
             return found
         if order.withheld is not None and (rest := [*batch[: own.start], *batch[own.stop :]]):
             order.withhold(rest)
-        return self._add_whole(indices, batch, source, order) if isinstance(batch, list) else indices
+        return self._add_whole(indices, batch, place) if isinstance(batch, list) else indices
 
-    def _add_whole(self, indices: Any, whole: Any, source: Source, order: Order) -> SliceIndices:
+    def _add_whole(self, indices: Any, whole: Any, place: _Place) -> SliceIndices:
         self._key += 1
-        self._places[self._key] = (source, order, len(order.slices) - 1)
+        self._places[self._key] = place
         self._places.pop(self._key - _UNDER_WAY, None)
         found = SliceIndices(indices)
         found.own = indices

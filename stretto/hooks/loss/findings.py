@@ -91,8 +91,8 @@ class Findings:
         self.has_python_data_in_loop |= self._python_numbers.setdefault(reference, numbers) != numbers
 
     def note_table(self) -> None:
-        """With slices, each machine would fill only a part of it."""
-        self.table = "its loop writes a value for each sample into a table"
+        """If the loop fills it, each machine would fill only a part."""
+        self.table = "its loop keeps a table with a row for each sample"
         self.fill_obstacle = self.fill_obstacle or self.table
 
     def end_test(self) -> None:

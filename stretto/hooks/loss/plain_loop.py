@@ -126,7 +126,9 @@ class PlainLoop:
         self._compare_older_tensors(findings)
         self._tests_next_epoch |= bool(findings.older_tensors) and not findings.is_complete
         latest = self._progress.latest
-        if latest is not None and trace.longest_table >= (latest.source.size or math.inf):
+        samples = (latest and latest.source.size) or math.inf
+        reads_table = any(samples <= len(x) <= 2 * samples for x in findings.older_tensors if x.ndim)
+        if reads_table or trace.longest_table >= samples:
             findings.note_table()
 
     def _compare_older_tensors(self, findings: Findings) -> None:
