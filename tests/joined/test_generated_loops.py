@@ -63,7 +63,7 @@ def test_all_machines_skip_the_batch_that_one_skips_and_evaluate_all_samples(che
 
 
 def test_a_tensor_that_each_machine_has_made_of_its_own_slices_ends_them(check):
-    said = check(habits=("prior",))
+    said = check(habits=("prior",), samples=198)
     assert "differs by machine" in said and "It matches" not in said
 
 
@@ -72,5 +72,6 @@ def test_a_guard_that_begins_after_the_test_also_holds_for_all_machines(check):
     assert "slice each batch" in said and "It matches" in said
 
 
-def test_a_skip_beside_a_lost_machine_leaves_no_sample_out(check):
-    check(seed=1071)
+@pytest.mark.parametrize("seed", [1071, 1040], ids=["a skipped batch", "a replayed table"])
+def test_a_lost_machine_leads_to_no_false_claim(check, seed):
+    check(seed)

@@ -81,6 +81,7 @@ STEP_END = Event(
         Feature.LOSS_WEIGHTS,
         Feature.MICRO_BATCHES,
         Feature.TAKEOVER,
+        Feature.RECORDING,
         Feature.FILE_GUARD,
         Feature.FRAMEWORKS,
         Feature.DIVISION,

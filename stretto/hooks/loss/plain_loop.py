@@ -17,11 +17,14 @@ from ..filling.guards import Guards
 from ..filling.layouts import fill_up
 from ..filling.loop import Filling
 from ..filling.rows import Fill
+from ..intercept import points
 from ..intercept.patch import Function
+from ..shared.features import Feature
 from ..shared.torch_internals import count_ranks
 from .findings import Findings
 from .loop_test import LoopTest
 from .schedule import Schedule
+from .tables import TableWatch
 from .trace import Trace
 
 _ROUNDING: Final = 1e-4
@@ -127,8 +130,10 @@ class PlainLoop:
         self._tests_next_epoch |= bool(findings.older_tensors) and not findings.is_complete
         latest = self._progress.latest
         samples = (latest and latest.source.size) or math.inf
-        reads_table = any(samples <= len(x) <= 2 * samples for x in findings.older_tensors if x.ndim)
-        if reads_table or trace.longest_table >= samples:
+        if tables := [x for x in findings.older_tensors if x.ndim and samples <= len(x) <= 2 * samples]:
+            points.STEP_END.set(Feature.RECORDING, TableWatch(self._controller, tables).on_step)
+            self.test.forget_pass()  # It would keep a replaced table alive.
+        if tables or trace.longest_table >= samples:
             findings.note_table()
 
     def _compare_older_tensors(self, findings: Findings) -> None:
