@@ -37,6 +37,7 @@ from .script.optimizers.schedules import Schedules
 from .script.rank import Rank
 from .settings import VARIABLE, Settings
 from .shared.features import Feature
+from .shared.generator_states import USED_DEVICES
 from .shared.launcher_pipe import warn_for_all
 from .shared.torch_internals import has_process_group
 from .takeover.whole_batch import WholeBatch
@@ -53,6 +54,7 @@ def install() -> None:
     modules = Modules()
     schedules = Schedules(settings.options, data, _say)
     rank = Rank(settings, data, modules, schedules)
+    USED_DEVICES.list_optimizers = lambda: rank.optimizers
     data.on_epoch_end = rank.on_epoch_end
     os.register_at_fork(after_in_child=rank.after_fork)
     atexit.register(data.shortcuts.on_exit)

@@ -70,6 +70,19 @@ def test_the_script_waits_for_its_device_only_after_its_backward_pass_however_ma
     assert counts.calls["wait"] == 3 + for_uploads, counts.places
 
 
+@standin_only
+@in_fork
+def test_the_sending_thread_uses_the_device_of_the_parameters():
+    tiles._MIN_BUCKET_NUMEL = 4096
+    rank = OfferingRank([nn.Parameter(torch.randn(80, 64).to(f"{DEVICE}:1")) for _ in range(8)])
+    rank.step()
+    rank.step()
+    current = set()
+    stream = torch.standin.stream
+    torch.standin.stream = lambda side: current.add(torch.standin.current_device()) or stream(side)
+    assert rank.step().overlap and current == {1}
+
+
 class Layer(torch.autograd.Function):
     """Its backward pass is one long kernel."""
 

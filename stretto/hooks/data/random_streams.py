@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 
 from ..shared.devices import accelerator_in_use
-from ..shared.generator_states import list_generator_owners
+from ..shared.generator_states import USED_DEVICES, list_generator_owners
 from ..shared.optional_numpy import HAS_NUMPY, np
 from ..shared.seeds import derive_seed
 from ..shared.torch_internals import count_ranks
@@ -261,8 +261,7 @@ class RandomStreams:
             cpu.set_state(torch.get_rng_state())
         drawn = [python.getrandbits(63), int(copy.deepcopy(bits).random_raw()) if HAS_NUMPY else 0]
         drawn.append(int(torch.randint(_WORD, (), generator=cpu, device="cpu")))
-        kind = accelerator_in_use()
-        return [*drawn, torch.get_device_module(kind).initial_seed()] if kind else drawn
+        return drawn + [device.initial_seed() for device in USED_DEVICES.list_generators()[:1]]
 
     def _seed(self, seeds: list[int]) -> None:
         self._postponed = seeds if self.keeps_all else None
@@ -366,9 +365,8 @@ def describe_generators() -> object:
 
 def keeping_generators() -> AbstractContextManager[None]:
     """Return a context after which PyTorch's generators are as before."""
-    kind = accelerator_in_use()
-    devices = [torch.get_device_module(kind).current_device()] if kind else []
-    return torch.random.fork_rng(devices, device_type=kind or "cpu")
+    devices = [generator.device for generator in USED_DEVICES.list_generators()]
+    return torch.random.fork_rng(devices, device_type=accelerator_in_use() or "cpu")
 
 
 def is_main_thread() -> bool:

@@ -1,14 +1,14 @@
-"""Replaces the global generators of the CPU and of the device for a while."""
+"""Replaces the global generators of the CPU and of the devices for a while."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 
-import torch
 from torch import Tensor
 
-from ..shared.devices import accelerator_in_use
+from ..shared.generator_states import USED_DEVICES
+from ..shared.seeds import derive_seed
 
 
 class SeededGenerators:
@@ -16,28 +16,26 @@ class SeededGenerators:
 
     def __init__(self, seeded: Callable[[int], AbstractContextManager[None]], seed: int) -> None:
         self._cpu = seeded(seed)
-        self._kind = accelerator_in_use()
+        self._devices = USED_DEVICES.list_generators()
         self._seed = seed
-        self._device_state: Tensor | None = None
+        self._device_states: list[Tensor] = []
 
     @contextmanager
     def active(self, *, on_cpu: bool = True) -> Iterator[None]:
-        with self._cpu if on_cpu else nullcontext(), self._on_device():
+        with self._cpu if on_cpu else nullcontext(), self._on_devices():
             yield
 
     @contextmanager
-    def _on_device(self) -> Iterator[None]:
-        if self._kind is None:
-            yield
-            return
-        device = torch.get_device_module(self._kind)
-        of_script = device.get_rng_state()
-        if self._device_state is None:
-            device.manual_seed(self._seed)
-        else:
-            device.set_rng_state(self._device_state)
+    def _on_devices(self) -> Iterator[None]:
+        of_script = [device.get_rng_state() for device in self._devices]
+        for number, device in enumerate(self._devices):
+            if self._device_states:
+                device.set_rng_state(self._device_states[number])
+            else:
+                device.manual_seed(derive_seed(self._seed, number) if number else self._seed)
         try:
             yield
         finally:
-            self._device_state = device.get_rng_state()
-            device.set_rng_state(of_script)
+            self._device_states = [device.get_rng_state() for device in self._devices]
+            for device, state in zip(self._devices, of_script, strict=True):
+                device.set_rng_state(state)

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 
 from ..shared.devices import accelerator_in_use
+from ..shared.generator_states import USED_DEVICES
 from ..shared.optional_numpy import HAS_NUMPY, np
 from ..shared.reasons import Cause, because
 from .loop_draws import Gap, LoopDraws
@@ -42,7 +43,7 @@ class ShuffleState:
             state["python"] = random.getstate()
             state["numpy"] = np.random.get_state(legacy=False) if HAS_NUMPY else None
             if kind := accelerator_in_use():
-                state[kind] = _to_text(torch.get_device_module(kind).get_rng_state())
+                state[kind] = " ".join(_to_text(device.get_rng_state()) for device in USED_DEVICES.list_generators())
         if (current := self._progress.leading) is not None and current.order.seed is not None:
             state["seed"] = current.order.seed
             if current.order.drawn_from is not None:
@@ -74,7 +75,8 @@ class ShuffleState:
         if HAS_NUMPY and state.get("numpy"):
             np.random.set_state(state["numpy"])
         if (kind := accelerator_in_use()) in state:
-            torch.get_device_module(kind).set_rng_state(_from_text(state[kind]))
+            for device, own in zip(USED_DEVICES.list_generators(), _from_texts(state[kind].split()), strict=False):
+                device.set_rng_state(own)
         if (current := self._progress.leading) is not None and "seed" in state:
             self._watch.adopt_seed(state["seed"])
             self._reorder(current, _from_text(state.get("drawn_from")))
@@ -88,7 +90,11 @@ class ShuffleState:
 
 
 def _read_gap(step: int, number: int, texts: list[str]) -> Gap:
-    return Gap(step, number, [state for state in map(_from_text, texts) if state is not None])
+    return Gap(step, number, _from_texts(texts))
+
+
+def _from_texts(texts: list[str]) -> list[torch.Tensor]:
+    return [state for state in map(_from_text, texts) if state is not None]
 
 
 def _to_text(state: torch.Tensor) -> str:

@@ -40,6 +40,11 @@ class SideStreams:
         accelerators = (device for device in devices if device.type != "cpu")
         self._devices = [device for device in accelerators if hasattr(torch.get_device_module(device), "Stream")]
 
+    def select_device(self) -> None:
+        """Call it in a new thread. That begins on device 0, where CUDA would create a context of some hundred MB."""
+        for device in self._devices[:1]:
+            torch.get_device_module(device).set_device(device)
+
     def record_events(self) -> list[Any]:
         """Return an event for each device, which follows the work in this thread's current stream."""
         return [torch.get_device_module(device).current_stream(device).record_event() for device in self._devices]

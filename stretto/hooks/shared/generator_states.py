@@ -3,18 +3,65 @@
 from __future__ import annotations
 
 import random
-from typing import Any
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
 
 import torch
+from torch import Tensor
+from torch.optim import Optimizer
 
 from .devices import accelerator_in_use
 from .optional_numpy import HAS_NUMPY, np
 
 
+class DeviceGenerator(NamedTuple):
+    """The global generator of one device. A ``module`` such as ``torch.cuda`` would use that of the current one."""
+
+    module: Any
+    device: int
+
+    def get_rng_state(self) -> Tensor:
+        state: Tensor = self.module.get_rng_state(self.device)
+        return state
+
+    def set_rng_state(self, state: Tensor) -> None:
+        self.module.set_rng_state(state, self.device)
+
+    def manual_seed(self, seed: int) -> None:
+        with self.module.device(self.device):
+            self.module.manual_seed(seed)
+
+    def initial_seed(self) -> int:
+        with self.module.device(self.device):
+            return int(self.module.initial_seed())
+
+
+class UsedDevices:
+    """The devices on which this process may draw. A script may train on ``cuda:1``, and never call ``set_device()``."""
+
+    def __init__(self) -> None:
+        self.list_optimizers: Callable[[], list[Optimizer]] = list
+        self._seen: set[int] = set()
+
+    def list_generators(self) -> list[DeviceGenerator]:
+        """Those of the parameters come first, so that they match on machines whose devices have other numbers."""
+        if (kind := accelerator_in_use()) is None:
+            return []
+        module = torch.get_device_module(kind)
+        optimizers = self.list_optimizers() if module.device_count() > 1 else []
+        groups = (group for optimizer in optimizers for group in getattr(optimizer, "param_groups", ()))
+        devices = dict.fromkeys(p.device for group in groups for p in group["params"])
+        trained = [device.index for device in devices if device.type == kind]
+        self._seen.update(trained, [module.current_device()])
+        return [DeviceGenerator(module, index) for index in (*trained, *sorted(self._seen.difference(trained)))]
+
+
+USED_DEVICES: Final = UsedDevices()
+
+
 def list_generator_owners() -> list[Any]:
-    """Return the modules of PyTorch whose ``get_rng_state()`` matters to this process."""
-    kind = accelerator_in_use()
-    return [torch, torch.get_device_module(kind)] if kind else [torch]
+    """Return the objects whose ``get_rng_state()`` matters to this process. The first is ``torch``, for the CPU."""
+    return [torch, *USED_DEVICES.list_generators()]
 
 
 class GeneratorStates:

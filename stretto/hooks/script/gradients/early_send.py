@@ -73,6 +73,7 @@ class EarlySend:
         self._thread.start()
 
     def _send(self, offer: Gradients) -> None:
+        self._streams.select_device()
         if self.grant is None:
             self._connection.offer(offer, self._write)
             return
