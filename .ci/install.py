@@ -66,6 +66,8 @@ def main(venv: str, *what: str) -> int:
             command.append("--no-index")
         if subprocess.run(command, env=uv_environ(settings), check=False).returncode == 0:
             return 0
+    if os.environ.get("UV_TORCH_BACKEND") == "cpu":
+        install += ["--extra-index-url", "https://download.pytorch.org/whl/cpu"]
     print("uv cannot be installed, or has failed: pip, which takes longer, is used", flush=True)
     return subprocess.run([*install, *what], check=False).returncode
 

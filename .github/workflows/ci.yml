@@ -12,6 +12,9 @@ on:
 permissions:
   contents: read
 
+env:
+  UV_TORCH_BACKEND: cpu  # the CUDA build takes 5 GB of a runner's 14
+
 concurrency:
   group: ${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true

@@ -8,6 +8,9 @@ on:
 permissions:
   contents: read
 
+env:
+  UV_TORCH_BACKEND: cpu  # the CUDA build takes 5 GB of a runner's 14
+
 jobs:
   proofs:
     strategy:
