@@ -37,6 +37,8 @@ say     = @printf '\n== %s\n' "$(1)"
 
 QUICK := not slow and not network
 SINCE ?= main
+# make gpu DEVICE=standin needs no GPU.
+DEVICE := gpu
 # Drawn once, so that all commands of a run have the same one.
 SEED := $(shell shuf -i 1000000-999999999 -n 1)
 
@@ -112,7 +114,8 @@ lint: $(STAMP)
 	@$(BIN)/lint-imports --no-cache --no-logo
 
 gpu: $(PAGES)
-	@$(BIN)/python -c 'import sys, torch; sys.exit(not torch.accelerator.is_available() and "this PyTorch sees no GPU")'
+	@[ $(DEVICE) = standin ] || \
+		$(BIN)/python -c 'import sys, torch; sys.exit(not torch.accelerator.is_available() and "this PyTorch sees no GPU")'
 	@bash -o pipefail -c '$(MAKE) --no-print-directory -j 1 -k _gpu_versions _gpu_join _gpu_tests _gpu_step _gpu_exchange \
 		2>&1 | tee gpu-report.txt'; code=$$?; echo "written: gpu-report.txt"; exit $$code
 
@@ -123,16 +126,16 @@ _gpu_versions:
 
 _gpu_join:
 	$(call say,stretto join on one GPU)
-	@TEST_DEVICE=gpu $(BIN)/python -m pytest -m '' -s tests/devices/test_one_gpu.py
+	@TEST_DEVICE=$(DEVICE) $(BIN)/python -m pytest -m '' -s --durations 7 tests/devices/test_one_gpu.py
 
 _gpu_tests:
 	$(call say,pytest on the GPUs of this machine)
-	@TEST_DEVICE=gpu $(BIN)/python -m pytest -m '' tests/devices --ignore tests/devices/test_beside_ddp.py \
+	@TEST_DEVICE=$(DEVICE) $(BIN)/python -m pytest -m '' tests/devices --ignore tests/devices/test_beside_ddp.py \
 		--ignore tests/devices/test_one_gpu.py
 
 _gpu_step:
 	$(call say,a step beside DDP)
-	@TEST_DEVICE=gpu $(BIN)/python -m pytest -m '' -s tests/devices/test_beside_ddp.py
+	@TEST_DEVICE=$(DEVICE) $(BIN)/python -m pytest -m '' -s tests/devices/test_beside_ddp.py
 
 _gpu_exchange:
 	$(call say,an exchange on the GPU and on the CPU)

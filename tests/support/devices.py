@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import os
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -27,6 +28,8 @@ else:
 os.register_at_fork(after_in_child=lambda: torch.set_num_threads(torch.get_num_threads()))
 
 CPU, DEVICE, COUNT = "cpu", str(torch.accelerator.current_accelerator()), torch.accelerator.device_count()
+PYTHONPATH = os.pathsep.join(map(str, Path(__file__).parents[1:3]))
+"""Lets a script import ``support``, and the ``stretto`` of this clone."""
 standin_only = pytest.mark.skipif(IS_REAL, reason="it needs the counters or the exact arithmetic of the stand-in")
 several_devices = pytest.mark.skipif(COUNT < 2, reason="it needs two GPUs")
 
