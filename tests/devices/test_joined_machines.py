@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
-from support.devices import DEVICE, IS_REAL, standin_only
+from support.device_memory import assert_within_budget, make_wide_layers, watch_memory
+from support.devices import DEVICE, IS_REAL, PYTHONPATH, standin_only
 from torch import nn
 
 STEPS, INTERVAL = 8, 4
@@ -16,7 +17,8 @@ STEPS, INTERVAL = 8, 4
 
 def make_model_and_data():
     torch.manual_seed(0)
-    return nn.Sequential(nn.Linear(5, 7), nn.Tanh(), nn.Linear(7, 3)), torch.randn(STEPS, 2, 2, 2, 5)
+    model = nn.Sequential(nn.Linear(5, 7), nn.Tanh(), make_wide_layers(7, ranks=2), nn.Linear(7, 3))
+    return model, torch.randn(STEPS, 2, 2, 2, 5)
 
 
 def start_rank():
@@ -41,9 +43,10 @@ def train(kind, machine):
         model = fully_shard(model, mesh=DeviceMesh.from_group(dist.group.WORLD, DEVICE))
     else:
         model = nn.parallel.DistributedDataParallel(model)
-    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01, eps=1e-4)
+    watch_memory(model, str(machine))
     for batch in data:
-        model(batch[machine, rank].to(DEVICE)).square().mean().backward()
+        model(batch[int(machine == 1), rank].to(DEVICE)).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
     torch.save([(p.to_local() if kind == "fsdp" else p).cpu() for p in model.parameters()], f"{machine}-{rank}.pt")
@@ -52,7 +55,7 @@ def train(kind, machine):
 
 def train_reference():
     (first, data), (second, _) = make_model_and_data(), make_model_and_data()
-    optimizers = [torch.optim.AdamW(model.parameters(), 0.01) for model in (first, second)]
+    optimizers = [torch.optim.AdamW(model.parameters(), 0.01, eps=1e-4) for model in (first, second)]
     for step, batch in enumerate(data, 1):
         for model, optimizer, x in zip((first, second), optimizers, batch, strict=True):
             model(x).square().mean().backward()
@@ -67,15 +70,20 @@ def train_reference():
 @pytest.mark.skipif(IS_REAL and torch.accelerator.device_count() < 4, reason="it needs four GPUs")
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
 def test_machines_with_two_devices_each_train_what_local_sgd_trains_in_one_process(tmp_path, kind):
-    environ = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1]), "GLOO_SOCKET_IFNAME": "lo"}
+    environ = os.environ | {"PYTHONPATH": PYTHONPATH, "GLOO_SOCKET_IFNAME": "lo"}
     join = ["-m", "stretto", "join", "--local=2", f"--strategy=local_sgd({INTERVAL})", "--", sys.executable]
     ranks = ["-m", "torch.distributed.run", "--nproc-per-node=2", __file__, kind, "{machine}"]
-    for arguments in ([*join, *ranks], [__file__]):
+    for arguments in (
+        [*join, *ranks],
+        [*ranks[:2], "--standalone", "--local-addr=127.0.0.1", *ranks[2:-1], "alone"],
+        [__file__],
+    ):
         subprocess.run([sys.executable, *arguments], cwd=tmp_path, env=environ, check=True)
     for machine in (0, 1):
         first, second = (torch.load(tmp_path / f"{machine}-{rank}.pt") for rank in (0, 1))
         whole = [torch.cat(pair) for pair in zip(first, second, strict=True)] if kind == "fsdp" else second
         torch.testing.assert_close(whole, torch.load(tmp_path / "reference.pt"), rtol=0, atol=1e-4)
+    assert_within_budget(tmp_path, processes=4)
 
 
 def train_overlapped(kind, machine):
@@ -182,7 +190,9 @@ def test_the_machine_process_computes_exchanges_on_the_gpu_that_it_is_given(tmp_
 
 
 if __name__ == "__main__":
-    if sys.argv[1:]:
+    if sys.argv[2:] == ["alone"]:
+        train(*sys.argv[1:])
+    elif sys.argv[1:]:
         (train_overlapped if sys.argv[3:] else train)(sys.argv[1], int(sys.argv[2]))
     else:
         train_reference()

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from support.devices import DEVICE, in_fork
+from support.device_memory import assert_within_budget, make_wide_layers, watch_memory
+from support.devices import DEVICE, PYTHONPATH, in_fork
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -18,7 +19,8 @@ from stretto.hooks.loss.watcher import Watcher
 
 def train(accumulation, machine):
     torch.manual_seed(0)
-    model = nn.Sequential(nn.Linear(20, 35), nn.Tanh(), nn.Linear(35, 3)).to(DEVICE)
+    model = nn.Sequential(nn.Linear(20, 35), nn.Tanh(), make_wide_layers(35), nn.Linear(35, 3)).to(DEVICE)
+    watch_memory(model, machine)
     computed = []
     model.register_forward_hook(lambda _, __, output: computed.append(len(output)))
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
@@ -37,7 +39,7 @@ def train(accumulation, machine):
 
 
 def run_alone_and_joined(tmp_path, argument):
-    environ = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1])}
+    environ = os.environ | {"PYTHONPATH": PYTHONPATH}
     script = [sys.executable, __file__, argument]
     for words in [*script, "alone"], [sys.executable, "-m", "stretto", "join", "--local=2", "--", *script, "{machine}"]:
         subprocess.run(words, cwd=tmp_path, env=environ, check=True)
@@ -50,20 +52,23 @@ def test_a_loop_with_amp_gets_its_own_weights_for_about_half_of_the_work(tmp_pat
     (alone, whole), *joined = run_alone_and_joined(tmp_path, str(accumulation))
     torch.testing.assert_close([weights for weights, _ in joined], [alone, alone], rtol=0, atol=1e-3)
     assert sum(part for _, part in joined) < 1.2 * whole
+    assert_within_budget(tmp_path, processes=2)
 
 
 def restart(machine):
     """Machine 1 fails once, and the other one goes slowly until it is back."""
     torch.manual_seed(0)
-    model = nn.Sequential(nn.Linear(20, 35), nn.Tanh(), nn.Linear(35, 3)).to(DEVICE)
+    model = nn.Sequential(nn.Linear(20, 35), nn.Tanh(), make_wide_layers(35), nn.Linear(35, 3)).to(DEVICE)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     scaler = torch.amp.GradScaler(DEVICE, 256.0)
     rows = TensorDataset(torch.randn(60, 20), torch.randint(3, (60,)))
+    write_peak = watch_memory(model, machine)
     history = []
     for epoch in range(20):
         if machine == "1" and epoch == 4:
             Path("back" if Path("died").exists() else "died").touch()
             if not Path("back").exists():
+                write_peak()
                 os._exit(1)
         for x, y in DataLoader(rows, 6, shuffle=True):
             with torch.autocast(DEVICE, torch.float16):
@@ -84,6 +89,7 @@ def test_a_restarted_loop_gets_its_evaluations_and_misses_no_slice(tmp_path):
     alone, first, restarted = run_alone_and_joined(tmp_path, "restart")
     assert restarted == first
     torch.testing.assert_close(restarted, alone, rtol=0, atol=5e-3)
+    assert_within_budget(tmp_path, processes=3)
 
 
 @pytest.mark.network

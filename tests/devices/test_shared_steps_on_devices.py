@@ -4,12 +4,12 @@ import os
 import subprocess
 import sys
 from contextlib import nullcontext
-from pathlib import Path
 
 import pytest
 import torch
 import torch.distributed as dist
-from support.devices import DEVICE, IS_REAL
+from support.device_memory import assert_within_budget, make_wide_layers, watch_memory
+from support.devices import DEVICE, IS_REAL, PYTHONPATH
 from test_joined_machines import start_rank
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
@@ -22,7 +22,7 @@ def train(kind, machine):
 
     rank = start_rank()
     torch.manual_seed(0)
-    model = nn.Sequential(nn.Linear(250, 35), nn.Tanh(), nn.Linear(35, 3)).to(DEVICE)
+    model = nn.Sequential(nn.Linear(250, 35), nn.Tanh(), make_wide_layers(35, ranks=2), nn.Linear(35, 3)).to(DEVICE)
     x = torch.randn(400, 250)
     targets = torch.zeros(400, 3)
     targets[7] = 1e38 if kind == "amp" else 0
@@ -30,6 +30,7 @@ def train(kind, machine):
         model = fully_shard(model, mesh=DeviceMesh.from_group(dist.group.WORLD, DEVICE))
     else:
         model = nn.parallel.DistributedDataParallel(model)
+    watch_memory(model, machine)
     optimizer = torch.optim.AdamW(model.parameters(), 0.01, eps=1e-4)
     scaler = torch.amp.GradScaler(DEVICE, 256.0, enabled=kind == "amp")
     for number, index in enumerate(DataLoader(range(len(x)), 5, sampler=DistributedSampler(x)), 1):
@@ -47,12 +48,14 @@ def train(kind, machine):
 
 
 def run(folder, kind, *options, stretto=("-m", "stretto")):
-    environ = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1]), "GLOO_SOCKET_IFNAME": "lo"}
+    environ = os.environ | {"PYTHONPATH": PYTHONPATH, "GLOO_SOCKET_IFNAME": "lo"}
     join = [*stretto, "join", "--local=2", "--all-output", *options, "--", sys.executable] if options else []
     ranks = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2", __file__]
     words = [sys.executable, *join, *ranks, kind, "{machine}" if options else "alone"]
     done = subprocess.run(words, cwd=folder, env=environ, stderr=subprocess.PIPE, text=True, check=False)
     assert done.returncode == 0 and "will not be" not in done.stderr, done.stderr
+    if options:
+        assert_within_budget(folder, processes=4)
     (folder / "said").write_text(done.stderr)
     return [[torch.load(folder / f"{m}-{rank}.pt") for rank in (0, 1)] for m in ((0, 1) if options else ["alone"])]
 
@@ -73,6 +76,7 @@ def test_summed_gradients_train_the_model_of_one_machine(tmp_path, kind):
 
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
 def test_local_steps_end_with_one_model(tmp_path, kind):
+    run(tmp_path, kind)
     torch.testing.assert_close(*run(tmp_path, kind, "--divide=steps", "--strategy=diloco(8)"), rtol=0, atol=0)
 
 
@@ -87,6 +91,7 @@ def test_rounded_gradients_give_all_machines_one_model_and_keep_the_overflow(tmp
 
 @pytest.mark.parametrize("kind", ["fsdp", "amp"])
 def test_after_local_steps_the_machines_all_reduce_one_model_again(tmp_path, kind):
+    run(tmp_path, kind)
     torch.testing.assert_close(
         *run(tmp_path, kind, "--divide=steps", stretto=("-m", "support.changing_link")), rtol=0, atol=0
     )
