@@ -72,6 +72,7 @@ class ForwardPasses:
         is_exporting = torch.jit.is_tracing()  # type: ignore[attr-defined,no-untyped-call]
         if self._state.is_busy or is_exporting or not (has_tracked or has_parameters(module)):  # (such as a transform)
             return proceed(module, *args, **kwargs)
+        self._state.parking.make_room()
         call = Call(proceed, args, kwargs, module)
         trains = torch.is_grad_enabled() and any(p.requires_grad for p in nn.Module.parameters(module))
         if trains and self._open is None:
@@ -125,10 +126,12 @@ class ForwardPasses:
         """Compute what has had no backward pass, while the weights are those of its calls."""
         if self._open is not None:
             self._open.compute()
+        self._state.parking.make_room()
         self._state.updates += 1
 
     def on_backward(self, loss: Tensor, *, is_skipped: bool) -> MicroBatch | None:
         """End the forward pass of a micro-batch, and return that if it was seen."""
+        self._state.parking.make_room()
         if (batch := self._open) is None or self._state.is_busy:
             if self._has_evaluated:
                 self._trains_in_eval_mode = True

@@ -11,6 +11,7 @@ from ..intercept.patch import assigned
 from ..shared.shortcut_use import Shortcuts
 from ..shared.shortcuts import DEFERRING, TRACKING
 from .examples import Examples
+from .parking import Parking
 from .randomness import DrawCounts
 
 _PATIENCE: Final = 16
@@ -37,6 +38,7 @@ class ForwardState:
         self.seeded = seeded
         self.examples = Examples()
         self.draws = DrawCounts()
+        self.parking = Parking()
         self.is_busy = False
         self.can_defer = True
         self.updates = 0

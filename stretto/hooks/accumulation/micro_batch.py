@@ -122,6 +122,7 @@ class MicroBatch:
 
     def on_call(self, call: Call) -> Any:
         self._calls += 1
+        self._state.parking.make_room()
         if self._is_over or not self.is_deferred:
             fulfill(call.leaves)
         if self._is_over:
@@ -149,7 +150,8 @@ class MicroBatch:
         if example is None:
             self.compute()
         lineage = Lineage([slot_of(x).lineage for x in call.tracked], call.sum_up_inputs() if self._is_compared else [])
-        entry = Entry(call, key, lineage, self._state.draws.find_start(key), is_kept=self._tape is not None)
+        parking = None if self._tape is None else self._state.parking
+        entry = Entry(call, key, lineage, self._state.draws.find_start(key), parking)
         if example is not None and self.is_deferred:
             return self._defer(call, key, entry, example, sizes)
         return self._make(call, key, entry, is_known=example is not None)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 
 from torch import Tensor, nn
 
@@ -14,19 +14,22 @@ from ..shared.errors import UsageError
 from ..shared.torch_internals import swap_contents
 from .examples import estimate
 from .frozen.promises import fulfill, watch_writes
+from .parking import Held, Parking, unwrap
 from .randomness import drawing_from
 from .switches import Switches
 
 
 class Entry:
-    """A recorded call, with slots in place of its tracked tensors."""
+    """A recorded call, with slots in place of its tracked tensors. Only one that is kept gets a ``parking``."""
 
     def __init__(
-        self, call: Call, key: int, lineage: Lineage, generator_state: Tensor | None, *, is_kept: bool
+        self, call: Call, key: int, lineage: Lineage, generator_state: Tensor | None, parking: Parking | None
     ) -> None:
-        self._call = RecordedCall(call, lambda x: slot_of(x) if type(x) is Tracked else x)
-        self._watches = [*map(watch_writes, call.other_tensors)]
-        self._switches = Switches(call.module if is_kept else None)
+        self._parking = parking
+        self._held = {id(x): parking.hold(x) if parking else Held(x) for x in call.other_tensors}
+        self._call = RecordedCall(call, lambda x: slot_of(x) if type(x) is Tracked else self._held.get(id(x), x))
+        self._watches = [*map(watch_writes, self._held.values())]
+        self._switches = Switches(call.module if parking else None)
         self.find_module = self._call.find_module
         self.key = key
         self.is_pure: bool | None = True  # None if the call was made, but not watched.
@@ -45,10 +48,12 @@ class Entry:
 
     def run(self, values: dict[Slot, Tensor]) -> None:
         """Make the call, and add its results to ``values``."""
-        fulfill(self._call.arguments)
+        assert self._parking is not None
+        fulfill([one.tensor for one in self._held.values()])
+        self._parking.fetch(self._held.values())
         with drawing_from(self.generator_state), self._switches.applied():
             # Take views, since the model may keep the tensors that it returns.
-            tensors = self._call.make(lambda x: values[x] if type(x) is Slot else x, lambda x: x.view_as(x))
+            tensors = self._call.make(lambda x: values[x] if type(x) is Slot else unwrap(x), lambda x: x.view_as(x))
         if self.is_in_place:
             return
         if len(tensors) != len(self.outputs):
@@ -92,8 +97,7 @@ class Tape:
         living = {slot: x for entry in self.entries for slot in entry.outputs if (x := slot.tensor) is not None}
         values = {slot: living.get(slot, initial) for slot, initial in self._copy_sums().items()}
         with released(living.values()):
-            for entry in self.entries:
-                entry.run(values)
+            for entry in self._run(values):
                 for slot in entry.outputs:
                     if slot in living and values[slot] is not living[slot]:
                         swap_contents(living[slot], values[slot])
@@ -104,9 +108,19 @@ class Tape:
     def recompute(self, loss: Slot) -> Tensor:
         """Return the loss. The script's tensors stay as they are."""
         values = self._copy_sums()
+        for _ in self._run(values, wanted={loss}):
+            pass
+        return values[loss]
+
+    def _run(self, values: dict[Slot, Tensor], wanted: Collection[Slot] = ()) -> Iterator[Entry]:
+        """Yield each entry after its call. Then drop the values that no later one needs, as the script would."""
+        last_uses = {slot: entry for entry in self.entries for slot in (*entry.inputs, *entry.outputs)}
         for entry in self.entries:
             entry.run(values)
-        return values[loss]
+            yield entry
+            for slot in (*entry.inputs, *entry.outputs):
+                if last_uses[slot] is entry and slot not in wanted:
+                    values.pop(slot, None)
 
     def estimate(self, of_loss: Collection[Lineage]) -> dict[Slot, Tensor]:
         """Return values for the single numbers.

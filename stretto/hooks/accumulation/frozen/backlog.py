@@ -10,11 +10,12 @@ from torch import Tensor
 
 from ...calls.call import LIKE_OTHER, Call, asks_for_shape, ignores_values, name_of
 from ...calls.tape import RecordedCall
-from ...calls.trees import map_leaves
+from ...calls.trees import leaves, map_leaves
 from ...shared.errors import UsageError
 from ...shared.unrecorded import unrecorded
 from ..examples import make_template
 from ..forward_state import ForwardState
+from ..parking import Parking, unwrap
 from ..switches import Switches
 from .forecasts import Forecast, Forecasts
 from .promises import Promise, Ticket, disguised, find_promises, fulfill, make_promise, maker_of, ticket_of
@@ -29,9 +30,10 @@ _ADVICE: Final = "so the machines cannot skip it for each other's micro-batches;
 class WaitingCall:
     """A call with copies of its inputs, which the script may overwrite meanwhile."""
 
-    def __init__(self, call: Call, switches: Switches) -> None:
+    def __init__(self, call: Call, switches: Switches, parking: Parking) -> None:
+        self._parking = parking
         with torch.inference_mode(False):
-            self._call = RecordedCall(call, _keep)
+            self._call = RecordedCall(call, self._keep)
         self._switches = switches
         self._weights = None if call.module is None else WeightMark(call.module)
         self.name = call.name
@@ -42,14 +44,14 @@ class WaitingCall:
             raise UsageError(
                 f"the script changes or deletes its frozen {self.name} before it reads an output, {_ADVICE}"
             )
+        self._parking.fetch(leaves(self._call.arguments))
         with self._switches.applied():
-            return self._call.make(lambda x: values[x] if type(x) is Ticket else x, lambda x: x.view_as(x))
+            return self._call.make(lambda x: values[x] if type(x) is Ticket else unwrap(x), lambda x: x.view_as(x))
 
-
-def _keep(x: Any) -> Any:
-    if type(x) is Promise:
-        return ticket_of(x)
-    return x.detach().clone() if isinstance(x, Tensor) else x
+    def _keep(self, x: Any) -> Any:
+        if type(x) is Promise:
+            return ticket_of(x)
+        return self._parking.hold(x.detach().clone()) if isinstance(x, Tensor) else x
 
 
 class Backlog:
@@ -99,7 +101,7 @@ class Backlog:
     def defer(self, call: Call, forecast: Forecast) -> Any:
         assert forecast.example is not None and forecast.shapes is not None
         fulfill([x for x in find_promises(call.leaves) if maker_of(x) is not self])
-        self._calls.append(waiting := WaitingCall(call, forecast.switches))
+        self._calls.append(waiting := WaitingCall(call, forecast.switches, self._state.parking))
         if call.target is not None:
             return call.target
         with torch.inference_mode(False):

@@ -77,7 +77,7 @@ class FrozenCalls:
         elif not can_wait:
             candidate.note_side_effect()
         elif not candidate.is_approved:
-            candidate.add_trial(WaitingCall(call, forecast.switches), result)
+            candidate.add_trial(WaitingCall(call, forecast.switches, self._state.parking), result)
         return result
 
     def after_forward(self) -> None:

@@ -20,6 +20,7 @@ from ...shared.torch_internals import (
     swap_contents,
     without_subclasses,
 )
+from ..parking import Held
 
 _ORIGIN: Final = "_stretto_promise"
 
@@ -110,11 +111,11 @@ def disguised(values: Iterable[Any]) -> Iterator[None]:
             x.__class__ = Promise
 
 
-def watch_writes(x: Tensor) -> Callable[[], bool]:
+def watch_writes(held: Held) -> Callable[[], bool]:
     """Return a function that tells whether the script has left this tensor or promise as it is now."""
-    if type(x) is not Promise:
+    if type(x := held.tensor) is not Promise:
         writes = count_writes(x)
-        return lambda: count_writes(x) == writes
+        return lambda: count_writes(held.tensor) == writes
     maker_of(x).seal()
     ticket = ticket_of(x)
-    return lambda: type(x) is Promise or count_writes(x) == ticket.writes
+    return lambda: type(held.tensor) is Promise or count_writes(held.tensor) == ticket.writes
