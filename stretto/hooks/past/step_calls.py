@@ -39,7 +39,7 @@ class StepCalls:
         self._recorder = recorder
         self._reads = reads
         self._skipping = skipping
-        self._gradients: dict[Tensor, Tensor] = {}
+        self._gradients: dict[Tensor, Tensor | None] = {}  # None once it was freed.
         self._has_skipped_step = False
 
     def install(self) -> None:
@@ -70,6 +70,8 @@ class StepCalls:
             is_skipped = self._mode.skips_steps or (self._mode.skips and not has_gradients)
             if is_model and is_skipped and not is_transforming():
                 return self._skipping.on_module(points.MODULE_CALL.run, module, args, kwargs)
+            if is_model:
+                self._free_gradients()
             # A loader may have drawn a stand-in ahead. That must not turn the model's buffers into stand-ins.
             stand_ins = unmark((args, kwargs)) if is_model and self._mode.replays else []
             try:
@@ -90,6 +92,7 @@ class StepCalls:
                 loss = tensors
                 self._skip_backward(tensors, args, kwargs)
             else:
+                self._free_gradients()
                 proceed(tensors, *args, **kwargs)
             mark(stand_ins)
             if self._mode.thread is not None:
@@ -103,7 +106,11 @@ class StepCalls:
         points.BACKWARD.run(tensors, *args, **kwargs)
         for p, gradient in self._gradients.items():
             if p.grad is None and p.requires_grad:
-                p.grad = gradient
+                p.grad = self._gradients[p] = torch.zeros_like(p) if gradient is None else gradient
+
+    def _free_gradients(self) -> None:
+        """A pass that is computed needs their memory. Sparse ones are small, and zeros would not resemble them."""
+        self._gradients = {p: x if x is not None and x.is_sparse else None for p, x in self._gradients.items()}
 
     def _keep_gradients(self) -> None:
         if self._mode.replays and not self._mode.skips:
