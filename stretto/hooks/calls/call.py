@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from itertools import count
-from typing import Any, Final
+from typing import Any, Final, cast
 from weakref import WeakKeyDictionary
 
 import torch
@@ -32,6 +32,10 @@ _ABOUT_KIND: Final = {
 }
 _SHAPED_LIKE_OTHER: Final = {"view_as", "reshape_as", "expand_as"}
 LIKE_OTHER: Final = {"type_as", "to", *_SHAPED_LIKE_OTHER}
+_EQUALLY_DRAWN: Final = 1 << 13
+"""Even a small GPU has so many threads."""
+_WEIGHT_OF_NOISE: Final = 1e-4 / 16
+_PIECE: Final = 1 << 20
 
 _numbers = WeakKeyDictionary[nn.Module, int]()
 _next_number = count()
@@ -139,10 +143,32 @@ class Call:
         return [x] if isinstance(x, int) else None
 
     def sum_up_inputs(self) -> list[Any]:
-        """Return a number for each argument that the script has made. Tensors stay on their device."""
+        """Return numbers for each argument that the script has made. Tensors stay on their device."""
         tensors = [x for x in self.other_tensors if is_plain(x) and not x.is_complex()]
         numbers = [abs(x) for x in self.leaves if type(x) in (int, float) and math.isfinite(x)]
-        return [*numbers, *(x.detach().float().nan_to_num(0, 0, 0).norm() for x in tensors)]
+        return [*numbers, *(number for x in tensors for number in _measure(x.detach()))]
+
+
+def _measure(x: Tensor) -> list[Tensor]:
+    """Return numbers whose logarithms the machines compare, to within 1e-4.
+
+    From one seed, unlike GPUs draw the same noise only in the first elements. So those count fully, and the norm of all
+    counts so little that other noise does not show. That would change it by about ``1 / sqrt(numel)``.
+    """
+    if x.numel() <= _EQUALLY_DRAWN or not x.is_floating_point():
+        return [_find_norm(x)]
+    first = x
+    while first[0].numel() >= _EQUALLY_DRAWN:
+        first = first[0]
+    first = first[: _EQUALLY_DRAWN // first[0].numel()]
+    return [_find_norm(first), _find_norm(x) ** (_WEIGHT_OF_NOISE * math.sqrt(x.numel()))]
+
+
+def _find_norm(x: Tensor) -> Tensor:
+    """It goes in pieces, since it needs copies."""
+    if x.numel() <= _PIECE:
+        return cast("Tensor", x.float().nan_to_num(0, 0, 0).norm())
+    return torch.hypot(*map(_find_norm, x.chunk(2, x.shape.index(max(x.shape)))))
 
 
 def _is_mask(x: object) -> bool:

@@ -1,0 +1,30 @@
+"""The machines notice unequal inputs, but not the other noise that unlike GPUs draw from one seed."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from stretto.hooks.calls.call import Call
+from stretto.hooks.calls.tracked import Lineage, sum_up
+from stretto.joined.protocol.sync.contributions import have_same_inputs
+
+
+def agree(*batches):
+    sums = (sum_up([Lineage([], Call(torch.relu, (x,), {}).sum_up_inputs())]) for x in batches)
+    return have_same_inputs({machine: SimpleNamespace(inputs=(one,)) for machine, one in enumerate(sums)})
+
+
+@pytest.mark.parametrize("shape", [(32, 3, 32, 32), (2, 3, 512, 512), (50_000,)])
+def test_noise_may_differ_only_beyond_its_first_elements_and_only_as_noise_does(shape):
+    one, other = torch.randn(2, *shape, generator=torch.Generator().manual_seed(0))
+    assert not agree(one, other)
+    other.view(-1)[:10_240] = one.view(-1)[:10_240]
+    assert agree(one, other)
+    other.view(-1)[10_240:] *= 1.2
+    assert not agree(one, other)
+
+
+def test_tokens_count_to_their_end():
+    tokens = torch.arange(50_000)
+    assert not agree(tokens, tokens.where(tokens < 49_980, 0))
