@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor
 
+from ..accumulation.parking import can_park, copy_to_host
 from ..intercept import points
 from ..intercept.patch import Function
 from ..intercept.tensors import peek_gradient
 from ..script.gradients.tiled import parameters_of
 from ..script.rank import Rank
+from ..shared.devices import wait_for
 from ..shared.features import Feature
 from ..step.controller import StepController
+
+_BYTES_ON_DEVICE: Final = 1 << 22
 
 
 class TurnGradients:
@@ -63,12 +67,22 @@ class TurnGradients:
         proceed(*args, **kwargs)
         self._latest = self._list_gradients()
         if is_own_turn and controller.all_reduce.skips_update:
-            self._sum = [(p, gradient.clone()) for p, gradient in self._latest]
+            self._keep_sum()
             self._summed_step = controller.counter.current_step
 
+    def _keep_sum(self) -> None:
+        self._sum = []
+        room = _BYTES_ON_DEVICE
+        for p, gradient in self._latest:
+            is_parked = can_park(gradient) and (room := room - gradient.nbytes) < 0
+            self._sum.append((p, copy_to_host(gradient) if is_parked else gradient.clone()))
+
     def _add_sum(self) -> None:
+        for device in {p.device for p, gradient in self._sum if gradient.device != p.device}:
+            wait_for(device)
         while self._sum:
             p, gradient = self._sum.pop()
+            gradient = gradient.to(p.device, non_blocking=True)
             p.grad = gradient if p.grad is None else p.grad.add_(gradient)
 
     def _list_gradients(self) -> list[tuple[Tensor, Tensor]]:

@@ -5,10 +5,13 @@ from __future__ import annotations
 import copy
 from typing import Any, Final
 
+import torch
 from torch import Tensor
 
+from ..accumulation.parking import Held, Parking, can_park, unwrap
 from ..calls.outputs import is_cache
-from ..calls.trees import list_tensors, map_leaves
+from ..calls.trees import leaves, map_leaves
+from ..past.stand_ins import connect
 from ..shared.torch_internals import count_writes
 
 _SMALL: Final = 1 << 16
@@ -21,10 +24,12 @@ class Kept:
     the script's, unless the script ``is_known_to_write`` to them.
     """
 
-    def __init__(self, tree: Any, *, is_known_to_write: bool) -> None:
+    def __init__(self, tree: Any, *, is_known_to_write: bool, parking: Parking | None = None) -> None:
+        self._parking = parking
         self._copies_all = is_known_to_write
         self._tree = map_leaves(self._keep, tree)
-        self._writes = [(x, count_writes(x)) for x in list_tensors(self._tree) if not self._is_copied(x)]
+        tensors = [x.tensor for x in leaves(self._tree) if type(x) is Held]
+        self._writes = [(x, count_writes(x)) for x in tensors if not self._is_copied(x)]
 
     @property
     def is_intact(self) -> bool:
@@ -32,16 +37,23 @@ class Kept:
 
     def repeat(self) -> Any:
         """Return the same values in new containers and new tensors."""
+        if self._parking is not None:
+            self._parking.fetch(leaves(self._tree))
         return map_leaves(self._duplicate, self._tree)
 
     def _keep(self, x: Any) -> Any:
-        if isinstance(x, Tensor):
-            return self._duplicate(x.detach()).requires_grad_(x.requires_grad)
-        return None if is_cache(x) else self._duplicate(x)
+        if not isinstance(x, Tensor):
+            return None if is_cache(x) else self._duplicate(x)
+        values = self._duplicate(x.detach())
+        held = Held(values) if self._parking is None else self._parking.hold(values)
+        held.tensor.requires_grad_(x.requires_grad)
+        return held
 
     def _duplicate(self, x: Any) -> Any:
-        if not isinstance(x, Tensor):
+        if not isinstance(x := unwrap(x), Tensor):
             return copy.copy(x)
+        if x.requires_grad and torch.is_grad_enabled() and can_park(x):
+            return connect(x.detach().clone(), ())  # Its graph must not hold the kept tensor.
         return x.clone() if x.requires_grad or self._is_copied(x) else x.detach()
 
     def _is_copied(self, x: Tensor) -> bool:

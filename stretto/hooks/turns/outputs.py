@@ -12,6 +12,7 @@ from weakref import WeakValueDictionary, ref
 import torch
 from torch import Tensor, nn
 
+from ..accumulation.parking import Parking
 from ..calls.call import Call
 from ..calls.trees import list_tensors, outline
 from ..data.random_streams import RandomStreams
@@ -21,6 +22,7 @@ from ..shared.torch_internals import NormBase
 from .kept import Kept
 from .memory import ModelMemory
 
+_BYTES_ON_DEVICE: Final = 1 << 22
 _SAMPLED: Final = 61
 """So many elements of each input are compared."""
 _MOST_WITHOUT_GRADIENTS: Final = 8
@@ -51,6 +53,7 @@ class TurnOutputs:
         self._calls_without_gradients = 0
         self._script_writes = False
         self._returned = WeakValueDictionary[int, Tensor]()  # The outputs with a graph that the script still has.
+        self.parking = Parking(_BYTES_ON_DEVICE)
         self.memory = ModelMemory()
         self._has_repeated = False
         self._is_inspected = False
@@ -77,6 +80,7 @@ class TurnOutputs:
 
     def record(self, module: nn.Module, call: Call) -> Any:
         """Make the call, and keep its result."""
+        self.parking.make_room()
         self._calls_without_gradients += not call.has_gradients
         is_one_of_many = not call.has_gradients and self._calls_without_gradients > _MOST_WITHOUT_GRADIENTS
         if is_one_of_many or _is_evaluation(module, call) or _wants_input_gradient(call):
@@ -87,7 +91,7 @@ class TurnOutputs:
             outputs = call.make()
         result = _Result(
             samples,
-            Kept(outputs, is_known_to_write=self._script_writes),
+            Kept(outputs, is_known_to_write=self._script_writes, parking=self.parking),
             GeneratorStates(without_cpu=self._streams.keeps_orders),
         )
         _watch_graph(outputs, ref(result))
@@ -103,6 +107,7 @@ class TurnOutputs:
             self._has_repeated |= call.has_gradients
             result.generators.restore()
             return result.outputs.repeat()
+        self.parking.make_room()
         with keeping_statistics(module):
             return call.make()
 

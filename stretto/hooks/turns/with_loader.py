@@ -12,7 +12,8 @@ from weakref import WeakKeyDictionary, WeakValueDictionary, proxy
 from torch import nn
 from torch.utils.data import RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
-from ..calls.call import Call
+from ..accumulation.graphs import free_activations
+from ..calls.call import Call, is_ordinary
 from ..data.passes import Pass
 from ..data.rank_data import RankData
 from ..data.sources import sampler_of
@@ -180,8 +181,11 @@ class TurnsWithLoader:
         if self._step is None:
             proceed(*args, **kwargs)
         elif self._controller.work.is_idle and self._outputs.pop_may_skip_backward():
+            if is_ordinary(*args, **kwargs):
+                free_activations(args[0].grad_fn)
             self._gradients.skip()
         else:
+            self._outputs.parking.make_room()
             self._gradients.compute(proceed, *args, **kwargs)
 
     def after_update(self) -> None:
