@@ -24,8 +24,13 @@ _FIXED_SIZES = (
     ("shared.tiles", "_MIN_BUCKET_NUMEL"),
     ("shared.tiles", "_MAX_BUCKET_NUMEL"),
     ("shared.checksum", "_ROWS_AT_ONCE_ON_GPU"),
+    ("shared.weight_samples", "_SAMPLE_NUMEL"),
     ("script.copies", "_BATCH_NUMEL"),
     ("script.model.frozen", "_CHUNK"),
+    ("accumulation.parking", "_SMALL_BYTES"),
+    ("calls.call", "_PIECE"),
+    ("turns.gradients", "_BYTES_ON_DEVICE"),
+    ("turns.outputs", "_BYTES_ON_DEVICE"),
     ("turns.kept", "_SMALL"),
 )
 
