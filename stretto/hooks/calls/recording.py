@@ -49,6 +49,7 @@ class Recording(TorchFunctionMode):
         self._statements: list[Statement] = []
         self._has_read = False
         self._thread: int | None = get_ident()  # None inside a recorded call, and at the end.
+        self._is_closed = False
         self.is_paused = False
         points.MODULE_CALL.set(Feature.RECORDING, self._on_module)
         self.__enter__()  # type: ignore[no-untyped-call]
@@ -58,6 +59,8 @@ class Recording(TorchFunctionMode):
         return self._thread == get_ident() and not self.is_paused and len(self._statements) < _MOST_STATEMENTS
 
     def _on_module(self, proceed: Function, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+        if self._is_closed:
+            self.close()
         if not self._is_listening:
             return proceed(module, *args, **kwargs)
         return self._record(Call(proceed, args, kwargs, module))
@@ -147,12 +150,14 @@ class Recording(TorchFunctionMode):
         return ForwardPass(self._shapes, self._statements, variable)
 
     def close(self) -> None:
+        """Inside ``loss.backward()``, its mode cannot be left. Call it again afterward."""
+        self._is_closed = True
         for statement in self._statements:
             statement.state = None  # It would keep a deleted model alive.
         self._thread = None
         self._statements = []
-        remove_function_mode(self)
-        points.MODULE_CALL.set(Feature.RECORDING, None)
+        if remove_function_mode(self):
+            points.MODULE_CALL.set(Feature.RECORDING, None)
 
 
 def _is_harmless(value: object) -> bool:

@@ -90,8 +90,8 @@ class LossCheck:
         recipe = training.recipe
         if recipe.is_known or not recipe.can_slice or self._findings.obstacle or self._thread is None:
             return False
-        if self._controller.orders.has_whole_steps:
-            return False
+        if self._controller.orders.has_whole_steps:  # A test still finds the tables that a replay would spoil.
+            return self._loop.is_restarted and self._loop.is_plain() and not self._controller.syncs.has_synced
         if self._controller.syncs.has_synced:
             return self._slices.are_cut and not training.is_alone
         return training.division.is_in_lockstep and self._may_get_slices

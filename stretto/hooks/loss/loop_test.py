@@ -62,6 +62,7 @@ class LoopTest:
         self._allows_short = allows_short
         self._search: RowSearch | None = None
         self._recording: Recording | None = None
+        self._closed: Recording | None = None
         self._batch: _WholeBatch | None = None
         self._updates = self._updates_before_pass = 0  # Since the batch.
         self._steps: dict[int, int] = {}  # That of each trained batch of the present test, by its number.
@@ -97,8 +98,9 @@ class LoopTest:
         self._updates = 0
 
     def end_batch(self) -> None:
-        if self._recording is not None:
-            self._recording.close()
+        self._closed = self._recording or self._closed
+        if self._closed is not None:
+            self._closed.close()
         self._recording = self._batch = None
 
     def end(self, findings: Findings) -> None:
@@ -113,7 +115,9 @@ class LoopTest:
 
     def _before_update(self) -> None:
         self._updates += 1
-        if self._recording is not None:
+        if self._recording is None:
+            self.end_batch()
+        else:
             self._recording.is_paused = True
 
     def _resume(self) -> None:

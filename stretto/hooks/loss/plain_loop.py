@@ -46,6 +46,7 @@ class PlainLoop:
         gather: Callable[[str, str], list[str]] = lambda _, own: [own],
         *,
         allows_short: bool = False,
+        is_restarted: bool = False,
     ) -> None:
         self._slices = data.slices
         self._controller = data.controller
@@ -54,6 +55,7 @@ class PlainLoop:
         self._tests_next_epoch = False
         self._misfits: set[str] = set()
         self._allows_short = allows_short
+        self.is_restarted = is_restarted
         self.is_plain = is_plain
         self.filling = Filling()
         self.test = LoopTest(data, self.filling, allows_short=allows_short)

@@ -186,12 +186,13 @@ def innermost_dispatch_mode() -> object:
     return _python_dispatch._get_current_dispatch_mode()
 
 
-def remove_function_mode(mode: object) -> None:
-    """Leave a ``TorchFunctionMode``, even if the script has entered others since."""
+def remove_function_mode(mode: object) -> bool:
+    """Leave a ``TorchFunctionMode``, even if the script has entered others since. Return False inside its handler."""
     modes = [torch._C._pop_torch_function_stack() for _ in range(torch._C._len_torch_function_stack())]
     for other in reversed(modes):
         if other is not mode:
             torch._C._push_on_torch_function_stack(other)
+    return any(other is mode for other in modes)
 
 
 @contextmanager
