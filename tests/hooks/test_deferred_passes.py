@@ -27,7 +27,7 @@ class Slimmable(nn.Linear):
 
     def __init__(self):
         super().__init__(3, 3)
-        self.config = SimpleNamespace(factor=1, calls=0)
+        self.config = SimpleNamespace(factor=1, calls=0.0)  # (an integer would count as a side effect)
 
     def forward(self, x):
         self.config.calls += 1
@@ -130,7 +130,7 @@ def test_a_frozen_encoder_runs_for_a_foreign_micro_batch_only_in_a_takeover(loop
         return model(features.clone()).sum() / len(features)
 
     loop.train(find_loss)
-    loop.teacher.config.calls = loop.model.config.calls = 0
+    loop.teacher.config.calls = loop.model.config.calls = 0.0
     lost = loop.train(find_loss, 5)
     assert loop.teacher.config.calls == loop.model.config.calls == 5 and not loop.said
     assert lost.prepare() and lost.repeat() == find_loss(loop.teacher.forward, loop.model.forward) and lost.prepare()

@@ -14,11 +14,11 @@ import torch
 from torch import Tensor
 
 from ..shared.devices import accelerator_in_use, wait_for
+from ..shared.torch_internals import count_users
 
 _SMALL_BYTES: Final = 1 << 16
 _MOST_PINNED_BYTES: Final = 1 << 28
 """PyTorch rounds pinned memory up to a power of two, and never returns it."""
-_count_users: Final = getattr(torch._C, "_storage_Use_Count", lambda _: 0)  # noqa: SLF001
 
 
 def copy_to_host(x: Tensor) -> Tensor:
@@ -63,7 +63,7 @@ class _Memory:
     @property
     def is_abandoned(self) -> bool:
         """Whether its only users are the holders, ``_bytes`` and the storage's Python object."""
-        return bool(_count_users(self._bytes.untyped_storage()._cdata) == len(self.holders) + 2)  # noqa: SLF001
+        return count_users(self._bytes.untyped_storage()) == len(self.holders) + 2
 
     def park(self) -> None:
         self._bytes = copy_to_host(self._bytes)

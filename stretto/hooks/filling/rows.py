@@ -72,7 +72,7 @@ class Rows(NamedTuple):
             return x[list(chosen)]
         index = _make_index(self, x.shape[self.dim], samples, chosen, x.device)
         # Indexing is slower, but keeps a memory format such as channels_last.
-        return x.index_select(self.dim, index) if x.is_contiguous() else x[(*[slice(None)] * self.dim, index)]
+        return x.index_select(self.dim, index) if x.is_contiguous() else _index(x, self.dim, index)
 
     def repeat(self, x: Any, fill: Fill) -> Any:
         if getattr(x, "requires_grad", False):
@@ -94,7 +94,7 @@ class Rows(NamedTuple):
         x = x.detach().unflatten(self.dim, (self.outer, fill.size, self.inner)).movedim(self.dim + 1, 0)
         while x.numel() > _COMPARED * fill.size:
             longest = max(range(1, x.ndim), key=x.size)
-            x = x[(*[slice(None)] * longest, slice(None, None, 3))]
+            x = _index(x, longest, slice(None, None, 3))
         return _are_equal(x, Rows(x.ndim).take(x, fill.size, originals))
 
 
@@ -102,6 +102,11 @@ def count_items(x: Any) -> int | None:
     """Return the length of a plain list, a plain tuple or an array of NumPy."""
     is_array = hasattr(x, "__array_interface__") and getattr(x, "ndim", 0) > 0
     return len(x) if type(x) in (list, tuple) or is_array else None
+
+
+def _index(x: Tensor, dim: int, index: Tensor | slice) -> Tensor:
+    subscript = (*[slice(None)] * dim, index)
+    return x[subscript]
 
 
 @lru_cache(256)

@@ -261,3 +261,8 @@ def is_mutating(operation: Any) -> bool:
 def find_base(x: Tensor) -> Tensor:
     """Return the tensor of which this is a view, or else itself."""
     return x if x._base is None else x._base
+
+
+def count_users(storage: torch.UntypedStorage) -> int:
+    """Return how many tensors and Python objects have this memory; 0 if this build of PyTorch does not tell."""
+    return int(getattr(torch._C, "_storage_Use_Count", lambda _: 0)(storage._cdata))
