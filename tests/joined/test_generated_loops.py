@@ -72,6 +72,8 @@ def test_a_guard_that_begins_after_the_test_also_holds_for_all_machines(check):
     assert "slice each batch" in said and "It matches" in said
 
 
-@pytest.mark.parametrize("seed", [1071, 1040], ids=["a skipped batch", "a replayed table"])
-def test_a_lost_machine_leads_to_no_false_claim(check, seed):
+@pytest.mark.parametrize(
+    "seed", [1071, 1040, 2008], ids=["a skip beside a loss", "a replayed table", "weights that add up to the size"]
+)
+def test_these_coincidences_lead_to_no_false_claim(check, seed):
     check(seed)

@@ -160,7 +160,9 @@ class _TermReference:
             return of_samples, None
         if not term.counts:
             return of_samples, 1.0
-        found = filled.operations.find_share(term.counts[0]) if term.is_masked else fill.fraction
+        found = filled.operations.find_share(term.counts[0]) if term.may_be_masked else None
+        if found is None and not term.is_masked:  # (class weights may add up to the number of rows by chance)
+            found = fill.fraction
         share = fill.fraction if found is None else found
         own = term.counts[0] * share
         follows_samples = _is_close(own * self._samples, divisors[0].tested * samples)
