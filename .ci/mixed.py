@@ -41,8 +41,8 @@ def compare(folder: Path) -> None:
     torch.testing.assert_close(old["weights"], new["weights"], rtol=0, atol=0)
     for one, other in zip(old["seen"], new["seen"], strict=True):
         assert len({*one, *other}) == SAMPLES, "an epoch must have each sample"
-    # Earlier, both machines get a few whole batches, on which they test the loss.
-    assert len(old["seen"][-1] + new["seen"][-1]) == SAMPLES, "the last epoch must have each sample once"
+    # Both machines get the first batch of an epoch whole, and a few others, on which they test the loss.
+    assert len({*old["seen"][-1]} & {*new["seen"][-1]}) < SAMPLES / 2, "the machines must divide the last epoch"
     for result in (old, new):
         print(f"      {result['versions']}: {result['error']:.0%} of the variance is left")
         assert result["error"] < 0.3

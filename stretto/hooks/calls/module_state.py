@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections import OrderedDict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
@@ -13,6 +13,8 @@ from torch import Tensor, nn
 from ..shared.torch_internals import BUFFERS, walk_modules
 
 _SMALL: Final = 1 << 18
+_CONTAINERS: Final = (list, dict, OrderedDict, defaultdict, deque)
+_DEPTH: Final = 4
 _OF_PYTORCH: Final = frozenset(vars(nn.Module())) - {"training", BUFFERS}
 
 
@@ -48,7 +50,7 @@ def is_copied(value: object) -> bool:
     """Return whether a deep state has a copy of this attribute or buffer, or needs none."""
     if isinstance(value, Tensor):
         return type(value) is Tensor and value.numel() <= _SMALL and not value.requires_grad
-    return type(value) in (list, dict, OrderedDict, deque, tuple, int, float)
+    return type(value) in (*_CONTAINERS, tuple, int, float)
 
 
 def _copy_attributes(attributes: dict[str, Any]) -> dict[str, Any]:
@@ -61,4 +63,15 @@ def _copy_attributes(attributes: dict[str, Any]) -> dict[str, Any]:
 def _copy_value(value: Any) -> Any:
     if not is_copied(value):
         return value
-    return value.clone() if isinstance(value, Tensor) else copy.copy(value)
+    return value.clone() if isinstance(value, Tensor) else _copy_containers(value, _DEPTH)
+
+
+def _copy_containers(value: Any, depth: int) -> Any:
+    """A model may append to ``self.history["loss"]``."""
+    if type(value) not in _CONTAINERS or not depth:
+        return value
+    copied = copy.copy(value)
+    for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+        if type(item) in _CONTAINERS:
+            copied[key] = _copy_containers(item, depth - 1)
+    return copied

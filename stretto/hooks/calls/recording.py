@@ -23,7 +23,7 @@ from .effects import find_changes, read_effects
 from .forward_pass import ForwardPass, RepeatError, Statement, Variable
 from .module_state import ModuleState, is_copied
 from .tape import RecordedCall
-from .trees import list_children, list_tensors
+from .trees import list_tensors
 
 _MOST_STATEMENTS: Final = 5000
 _MOST_UNTRAINED: Final = 8
@@ -162,6 +162,4 @@ class Recording(TorchFunctionMode):
 
 def _is_harmless(value: object) -> bool:
     """A repeated call changes only copies, or replaces an activation that the model keeps."""
-    if isinstance(value, Tensor):
-        return is_copied(value) or value.grad_fn is not None
-    return is_copied(value) and all(list_children(child) is None for _, child in list_children(value) or ())
+    return is_copied(value) or (isinstance(value, Tensor) and value.grad_fn is not None)
