@@ -181,8 +181,9 @@ class Trace:
         """Memory that is read before any operation has written it was filled by a kernel, such as one of Triton."""
         outputs = [x for x in tree_leaves(result) if isinstance(x, Tensor) and is_dense(x)]
         if "empty" in call.name:
+            outputs = [x for x in outputs if x.dim() > 1]  # PyTorch itself makes a vector of lengths in this way.
             is_like_samples = any(map(self.has_samples, call.inputs))
-            self._unwritten |= {x.untyped_storage() for x in outputs if is_like_samples or x.shape[:1] == (self._rows,)}
+            self._unwritten |= {x.untyped_storage() for x in outputs if is_like_samples or len(x) == self._rows}
         elif self._unwritten and not (_is_view(call) or call.name.endswith("_like") or call.name.startswith("new_")):
             self._unwritten -= {x.untyped_storage() for x in outputs}
             for x in call.inputs:
