@@ -68,7 +68,7 @@ def assert_same_training(joined, expected):
 def test_the_all_reduce_trains_the_model_of_one_machine(share, loop, arguments):
     expected, ended = alone(loop, **arguments), share(loop, ALL_REDUCE, machines=3, **arguments)
     assert ended.code == 0 and ended.has_one_model(3) and "will not be" not in ended.said
-    assert SAME_MODEL in ended.said
+    assert ("keeps a table" if loop == "gan" else SAME_MODEL) in ended.said  # (its loop looks its samples up)
     assert_same_training(joined := ended.saved(0), expected)
     # Each worker loads two batches ahead. These stay whole, since the loss has not been tested by then.
     read_ahead = 2 * 7 * arguments.get("workers", 0)

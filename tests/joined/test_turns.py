@@ -55,6 +55,8 @@ def count_call(trains):
 
 
 class Tally(nn.Module):
+    returns_mean = False
+
     def __init__(self, has_norm=True):
         super().__init__()
         self.weight = nn.Parameter(torch.zeros(SAMPLES))
@@ -63,7 +65,9 @@ class Tally(nn.Module):
     def forward(self, index, x):
         count_call(self.training)
         self.norm(x)
-        return {"loss": -self.weight[index].sum(), "x": x + 0 * self.weight[index, None]}
+        # A model that returns a sum gets no slices.
+        total = -self.weight[index].mean() if self.returns_mean else -self.weight[index].sum()
+        return {"loss": total, "x": x + 0 * self.weight[index, None]}
 
 
 def prefetch(loader):
@@ -112,12 +116,13 @@ def plain(model, on_step, *, accumulate=1, workers=0, habit=""):
 
 def counting(model, on_step):
     """It asserts nothing, so it also suits slices and replays."""
+    model.returns_mean = True
     loader = DataLoader(Numbers(), BATCH, shuffle=True)
     optimizer = torch.optim.SGD(model.parameters(), 1.0)
     for _ in range(EPOCHS):
         for batch in loader:
             optimizer.zero_grad()
-            model(**batch)["loss"].backward()
+            (model(**batch)["loss"] * len(batch["x"])).backward()
             optimizer.step()
             on_step()
 
@@ -394,6 +399,7 @@ def default(monkeypatch):
     for name in ("is_worth_timing", "prefers_turns", "is_worth_calling_spares"):
         monkeypatch.setattr(trade_offs, name, lambda *_: True)
     monkeypatch.setattr(TurnChoice, "have_failed", lambda *_: False)
+    monkeypatch.setattr("stretto.joined.protocol.divisions.step_times._NOISE_SECONDS", 1e3)  # The leader trains.
     monkeypatch.setattr("stretto.joined.protocol.sync.all_reduce._MAX_STEPS_ALONE", 9)
     monkeypatch.setattr("stretto.joined.protocol.sync.all_reduce._DELAYS_ALONE", 0)
 
@@ -401,6 +407,8 @@ def default(monkeypatch):
 @slow
 @pytest.mark.parametrize("loop", ["counting", "trainer", "lightning"])
 def test_steps_that_cannot_be_shared_begin_on_one_machine_and_go_on_with_turns(run, default, loop):
+    if loop != "counting":  # The spare must be back before the training ends, so its fork must not import this.
+        assert pytest.importorskip("transformers" if loop == "trainer" else loop).Trainer
     assert_each_sample_once(ended := run(loop, waits_from=20))
     assert ended.said.index("machine 0 trains alone") < ended.said.index("the machines take turns")
 
