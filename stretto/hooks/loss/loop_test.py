@@ -110,9 +110,6 @@ class LoopTest:
         self._search = self._filling.observe = None
         self._steps = {}
 
-    def forget_pass(self) -> None:
-        self.forward = None
-
     def _before_update(self) -> None:
         self._updates += 1
         if self._recording is None:

@@ -20,11 +20,11 @@ from ..filling.rows import Fill
 from ..intercept import points
 from ..intercept.patch import Function
 from ..shared.features import Feature
+from ..shared.reasons import Cause, because
 from ..shared.torch_internals import count_ranks
 from .findings import Findings
 from .loop_test import LoopTest
 from .schedule import Schedule
-from .tables import TableWatch
 from .trace import Trace
 
 _ROUNDING: Final = 1e-4
@@ -133,10 +133,14 @@ class PlainLoop:
         latest = self._progress.latest
         samples = (latest and latest.source.size) or math.inf
         if tables := [x for x in findings.older_tensors if x.ndim and samples <= len(x) <= 2 * samples]:
-            points.STEP_END.set(Feature.RECORDING, TableWatch(self._controller, tables).on_step)
-            self.test.forget_pass()  # It would keep a replaced table alive.
+            points.STEP_END.set(Feature.RECORDING, self._watch_replay)
         if tables or trace.longest_table >= samples:
             findings.note_table()
+
+    def _watch_replay(self) -> None:
+        """A replay would fill the table that the loss reads with the outputs of other weights."""
+        if self._controller.orders.is_fast_forwarding:
+            self._controller.training.note_deviation(because(Cause.LACKS_STATE, "its table with a row for each sample"))
 
     def _compare_older_tensors(self, findings: Findings) -> None:
         """A tensor that no tested step has made is no constant: each machine may have made it from its own slices."""
