@@ -116,6 +116,7 @@ lint: $(STAMP)
 gpu: $(PAGES)
 	@[ $(DEVICE) = standin ] || \
 		$(BIN)/python -c 'import sys, torch; sys.exit(not torch.accelerator.is_available() and "this PyTorch sees no GPU")'
+	@[ $(DEVICE) = standin ] || $(BIN)/python -c 'import torch; torch.ones(2, device=0).sum().item()'
 	@bash -o pipefail -c '$(MAKE) --no-print-directory -j 1 -k _gpu_versions _gpu_join _gpu_tests _gpu_step _gpu_exchange \
 		2>&1 | tee gpu-report.txt'; code=$$?; echo "written: gpu-report.txt"; exit $$code
 

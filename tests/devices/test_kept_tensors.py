@@ -10,8 +10,11 @@ from torch import nn
 from stretto.hooks.accumulation.forward_passes import ForwardPasses, MicroBatchPlace
 from stretto.hooks.accumulation.forward_state import ForwardState
 from stretto.hooks.accumulation.frozen.calls import FrozenCalls
-from stretto.hooks.accumulation.parking import Parking
+from stretto.hooks.accumulation.takeover import replacing_last
+from stretto.hooks.calls.parking import Parking
+from stretto.hooks.intercept import points
 from stretto.hooks.shared.shortcut_use import Shortcuts
+from stretto.hooks.turns import earlier_sum
 from stretto.hooks.turns.kept import Kept
 
 pytestmark = [standin_only, pytest.mark.network]
@@ -53,11 +56,17 @@ def test_an_output_of_a_turn_waits_on_the_host_and_still_shows_a_write():
 def test_the_peak_does_not_grow_with_the_micro_batches_that_are_skipped_and_taken_over():
     student, teacher = nn.Linear(8, 8).to(DEVICE), nn.Linear(8, 8).to(DEVICE).requires_grad_(False)
 
+    x = targets = None
+
     def find_loss(number):
+        nonlocal x, targets
         targets = teacher(x := (X + number).to(DEVICE))
         return nn.functional.mse_loss(student(x), targets)
 
-    expected = [find_loss(number).item() for number in range(8)]
+    def find_gradient(loss):
+        return torch.autograd.grad(loss, student.weight)[0].tolist()
+
+    expected = [find_gradient(find_loss(number)) for number in range(8)]
     alone = torch.ops.standin.pop_peak()
     state = ForwardState(nullcontext, Shortcuts(), print)
     frozen = FrozenCalls(state, lambda: True, print)
@@ -69,7 +78,28 @@ def test_the_peak_does_not_grow_with_the_micro_batches_that_are_skipped_and_take
             loss = find_loss(number)
             frozen.after_forward()
             passes.append(forwards.on_backward(loss, is_skipped=True).take_recorded())
-        assert [one.repeat().item() for one in passes if one.prepare()] == expected
+        with replacing_last(passes):
+            assert [find_gradient(one.repeat()) for one in passes[::-1] if one.prepare()] == expected[::-1]
+        assert x.cpu().equal(X + 7)
         forwards.before_update()
         frozen.before_update()
-    assert frozen.has_approved and torch.ops.standin.pop_peak() < alone + 3 * X.nbytes
+    assert frozen.has_approved and torch.ops.standin.pop_peak() < alone + X.nbytes
+
+
+@in_fork
+def test_the_gradients_of_earlier_turns_return_only_as_the_backward_pass_frees_activations():
+    earlier_sum._BYTES_ON_DEVICE = 0
+    model = nn.Sequential(*(nn.Linear(64, 64) for _ in range(32))).to(DEVICE)
+    unused = nn.Parameter(torch.zeros(4).to(DEVICE))
+    x = X.view(-1, 64)[:128].to(DEVICE)
+    model(x).sum().backward()
+    alone = torch.ops.standin.pop_peak()
+    once = [p.grad.cpu() for p in model.parameters()]
+    kept = earlier_sum.EarlierSum([*((p, p.grad) for p in model.parameters()), (unused, torch.ones_like(unused))])
+    model.zero_grad()
+    with kept.added_in_backward():
+        model(x).sum().backward()
+        points.BACKWARD_END.fire()
+    assert torch.ops.standin.pop_peak() < alone + 4 * once[0].nbytes
+    assert all(p.grad.cpu().equal(2 * gradient) for p, gradient in zip(model.parameters(), once, strict=True))
+    assert unused.grad.tolist() == [1] * 4

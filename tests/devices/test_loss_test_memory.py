@@ -6,7 +6,7 @@ from support.devices import DEVICE, in_fork
 from torch import nn
 
 from stretto.hooks.loss.trace import Trace
-from stretto.hooks.loss.watcher import Watcher
+from stretto.hooks.loss.watcher import Watcher, _move_to_host
 
 
 @pytest.mark.network
@@ -28,3 +28,9 @@ def test_a_tested_model_keeps_few_activations_on_its_device_and_gets_the_same_gr
     watcher.update()
     peak, gradient = measure(compiled)
     assert peak < eager_peak / 4 and gradient.equal(eager_gradient)
+
+
+def test_a_padded_and_expanded_mask_returns_from_the_host_with_its_strides():
+    mask = torch.randn(3, 1, 77, 80).to(DEVICE)[1:, :, :, :77].expand(2, 8, 77, 77)
+    returned = _move_to_host(mask)()
+    assert returned.stride() == mask.stride() and returned.cpu().equal(mask.cpu())

@@ -18,11 +18,12 @@ import torch
 from support.device_memory import BUDGET, assert_within_budget, find_added_memory, watch_memory
 from support.devices import DEVICE, IS_REAL, PYTHONPATH
 from torch import nn
+from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.utils.data import DataLoader
 
 from stretto.core.linux import peak_memory
 
-WIDTH, LENGTH = (2048, 32) if IS_REAL else (128, 4)
+WIDTH, LENGTH = (2048, 31) if IS_REAL else (128, 4)
 WORDS, BATCH, STEPS = 32, 4, 36
 FAILING_STEP = 12
 BACKEND = "inductor" if IS_REAL else "aot_eager"
@@ -38,6 +39,7 @@ class Case(NamedTuple):
     accumulation: int = 1
     has_batch_norm: bool = True
     dropout: float = 0.0
+    rnn_dropout: float = 0.0
     victim: str | None = "1"
     compiles: bool = False
     says: str = "share the micro-batches"
@@ -46,9 +48,10 @@ class Case(NamedTuple):
 CASES = {
     "slices": Case(f"{TWO} --strategy=allreduce", has_batch_norm=False, says="slice each batch"),
     "micro-batches": Case(f"{TWO} --strategy=allreduce", accumulation=4),
-    "turns": Case("--local=2 --divide=turns", 0.5, dropout=0.02, says="take turns"),
+    "turns": Case("--local=2 --divide=turns", 0.5, dropout=0.02, rnn_dropout=0.02, says="take turns"),
     "one-machine": Case("--local=1", dropout=0.2, victim="0", says="continues from its saved state"),
     "rounded": Case(f"{TWO} --strategy=allreduce(codec=scaled_int4)", 0.2, accumulation=2, dropout=0.02, victim=None),
+    "distillation": Case(f"{TWO} --strategy=allreduce", accumulation=8),
     "compiled": Case(f"{TWO} --strategy=allreduce", accumulation=2, victim=None, compiles=True),
     "lora": Case(f"{TWO} --strategy=allreduce", accumulation=2, says="all machines have the final model"),
 }
@@ -113,7 +116,7 @@ class Mixed(nn.Module):
         self.embedding = nn.Embedding(WORDS, narrow)
         self.convolution = nn.Conv1d(narrow, narrow, 3, padding=1, bias=False)
         self.norm = nn.BatchNorm1d(narrow) if case.has_batch_norm else nn.Identity()
-        self.lstm = nn.LSTM(narrow, narrow, batch_first=True)
+        self.lstm = nn.LSTM(narrow, narrow, 2, batch_first=True, dropout=case.rnn_dropout)
         self.attention = nn.MultiheadAttention(narrow, 2, case.dropout, batch_first=True)
         self.widen = nn.Sequential(nn.Dropout(case.dropout), nn.Linear(narrow, WIDTH))
         self.blocks = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(16))
@@ -122,7 +125,7 @@ class Mixed(nn.Module):
     def forward(self, tokens):
         x = self.norm(self.convolution(self.embedding(tokens).mT)).mT
         x = x + self.lstm(x)[0]
-        x = self.widen(x + self.attention(x, x, x, need_weights=False)[0])
+        x = self.widen(x + self.attention(x, x, x, key_padding_mask=tokens == 0, need_weights=False)[0])
         for block in self.blocks:
             x = x + block(x).tanh() / 4
         return self.head(x)
@@ -144,6 +147,29 @@ def plain(case, machine):
             scaler.update()
             optimizer.zero_grad()
             observer.on_step()
+    observer.save()
+
+
+def distillation(case, machine):
+    """The inputs of a step exceed the budget too, and so does a moving average of the weights."""
+    model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(16))).to(DEVICE)
+    teacher = nn.Linear(WIDTH, WIDTH).to(DEVICE).requires_grad_(False).eval()
+    average = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.9)).requires_grad_(False)
+    observer = Observer(model, machine, case.victim)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    images = torch.randn(3 * WIDTH, WIDTH)
+    for _ in range(STEPS):
+        for _ in range(case.accumulation):
+            x = images.to(DEVICE) * float(torch.rand(()))
+            with torch.no_grad():
+                targets = teacher(x)
+            with torch.autocast(DEVICE, torch.float16, enabled=IS_REAL):
+                loss = nn.functional.mse_loss(model(x), targets) * WIDTH
+            loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        average.update_parameters(model)
+        observer.on_step()
     observer.save()
 
 
@@ -220,4 +246,4 @@ def test_a_joined_training_has_the_model_and_the_memory_of_the_script_alone(tmp_
 if __name__ == "__main__":
     name, machine = sys.argv[1:]
     torch.manual_seed(0)
-    (lora if name == "lora" else plain)(CASES[name], machine)
+    {"lora": lora, "distillation": distillation}.get(name, plain)(CASES[name], machine)

@@ -27,9 +27,9 @@ _FIXED_SIZES = (
     ("shared.weight_samples", "_SAMPLE_NUMEL"),
     ("script.copies", "_BATCH_NUMEL"),
     ("script.model.frozen", "_CHUNK"),
-    ("accumulation.parking", "_SMALL_BYTES"),
+    ("calls.parking", "_SMALL_BYTES"),
     ("calls.call", "_PIECE"),
-    ("turns.gradients", "_BYTES_ON_DEVICE"),
+    ("turns.earlier_sum", "_BYTES_ON_DEVICE"),
     ("turns.outputs", "_BYTES_ON_DEVICE"),
     ("turns.kept", "_SMALL"),
 )

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Final
 
+from ..calls.parking import Parking
 from ..intercept.patch import assigned
 from ..shared.shortcut_use import Shortcuts
 from ..shared.shortcuts import DEFERRING, TRACKING
 from .examples import Examples
-from .parking import Parking
 from .randomness import DrawCounts
 
 _PATIENCE: Final = 16

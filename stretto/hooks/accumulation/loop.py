@@ -132,8 +132,9 @@ class AccumulatingLoop:
         seed = derive_seed(self._data.streams.seed_of_script, step, self._passes_in_step)
         is_compared = step < _COMPARED_STEPS or not step % self._compared_interval
         is_rehearsed = self._rehearsal.is_due and not self._controller.orders.is_fast_forwarding
-        is_first_own = not is_foreign and (self._sum is None or not self._sum.has_own)
-        return MicroBatchPlace(self._passes_in_step, seed, is_foreign, is_compared, is_rehearsed or is_first_own)
+        is_first = self._sum is None or not self._sum.has_own
+        serves_takeover = not is_foreign and (is_first or self._passes_in_step == dealt - 1)
+        return MicroBatchPlace(self._passes_in_step, seed, is_foreign, is_compared, is_rehearsed or serves_takeover)
 
     def _may_skip_frozen(self) -> bool | None:
         if (place := self._find_place()) is None or self._controller.orders.is_fast_forwarding:

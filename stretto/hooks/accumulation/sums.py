@@ -9,13 +9,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ..calls.parking import can_park
 from ..intercept.patch import Function
 from ..script.gradients.tiled import are_zero, parameters_of
 from ..script.rank import Rank
 from ..shared.reasons import Cause, because
 from ..step.controller import StepController
 from .micro_batch import MicroBatch
-from .takeover import RecordedPass, Rehearsal
+from .takeover import RecordedPass, Rehearsal, replacing_last
 
 
 class OpenSum:
@@ -81,13 +82,14 @@ class OpenSum:
                 self._fill_with_zeros()
         with torch.no_grad():
             for p, earlier in self._earlier:
-                p.grad = earlier if p.grad is None else p.grad.add_(earlier)
+                p.grad = earlier.to(p.device) if p.grad is None else p.grad.add_(earlier.to(p.device))
 
     def _take_over(self, numbers: Sequence[int]) -> Any:
-        if not all(one is not None and one.is_reproduced() for one in self._own[:1]):
-            self._controller.training.note_deviation(because(Cause.INEXACT_TAKEOVER))
-        for recorded in filter(None, map(self._skipped.get, numbers)):
-            self._backward(recorded.repeat())
+        with replacing_last(self._recorded):
+            if not all(one is not None and one.is_reproduced() for one in self._own[:1]):
+                self._controller.training.note_deviation(because(Cause.INEXACT_TAKEOVER))
+            for recorded in filter(None, map(self._skipped.get, numbers)):
+                self._backward(recorded.repeat())
         return 0.0
 
     def _can_recompute(self) -> bool:
@@ -126,4 +128,4 @@ def _take_gradients(parameters: list[Tensor]) -> list[tuple[Tensor, Tensor]]:
         return []
     for p, _ in held:
         p.grad = None
-    return [(p, gradient.clone()) for p, gradient in held]  # (DDP may reuse their memory)
+    return [(p, x.cpu() if can_park(x) else x.clone()) for p, x in held]  # (DDP may reuse their memory)

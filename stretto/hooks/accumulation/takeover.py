@@ -8,7 +8,7 @@ repeats a pass of this machine. That may be the last of its step, whose globals 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Final
 
 from torch import Tensor
@@ -38,6 +38,7 @@ class RecordedPass:
         self._state = state
         self._seed = seed
         self._tape = Tape(tape.entries)
+        self._inputs = {held for entry in tape.entries for held in entry.held}
         self._loss = loss
         self._value = value
         self.has_gradients = has_gradients
@@ -56,6 +57,9 @@ class RecordedPass:
         with self._state.busy(), SeededGenerators(self._state.seeded, self._seed).active():
             return self._tape.recompute(self._loss)
 
+    def lending_inputs(self) -> AbstractContextManager[None]:
+        return self._state.parking.borrowing(self._inputs)
+
     def is_reproduced(self) -> bool:
         """Return whether repeating it gives the same loss. The statistics of batch norm stay as they are."""
         modules = self._tape.list_modules()
@@ -64,6 +68,11 @@ class RecordedPass:
                 ModuleState(module, is_deep=True).apply()
             return self._value is not None and self.repeat().allclose(self._value, _ROUNDING, 0, equal_nan=True)
         return False
+
+
+def replacing_last(passes: Sequence[RecordedPass | None]) -> AbstractContextManager[None]:
+    """The loop's variables still have the inputs of the last pass. Inside, those make room for the inputs of others."""
+    return nullcontext() if passes[-1] is None else passes[-1].lending_inputs()
 
 
 class Rehearsal:
@@ -82,6 +91,7 @@ class Rehearsal:
     def on_step(self, passes: Sequence[RecordedPass | None]) -> None:
         earlier = passes[:-1]  # The script has done nothing since the last one.
         if self.is_due and all(one is not None and one.prepare() for one in earlier):
-            self.has_succeeded = all(one.is_reproduced() for one in filter(None, earlier))
+            with replacing_last(passes):
+                self.has_succeeded = all(one.is_reproduced() for one in filter(None, earlier))
             self._has_failed = not self.has_succeeded
         self._step += 1

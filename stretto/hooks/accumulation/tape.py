@@ -8,13 +8,13 @@ from torch import Tensor, nn
 
 from ..calls.call import Call
 from ..calls.outputs import TensorExample
+from ..calls.parking import Held, Parking
 from ..calls.tape import RecordedCall
 from ..calls.tracked import Lineage, Slot, Tracked, released, slot_of
 from ..shared.errors import UsageError
 from ..shared.torch_internals import swap_contents
 from .examples import estimate
 from .frozen.promises import fulfill, watch_writes
-from .parking import Held, Parking, unwrap
 from .randomness import drawing_from
 from .switches import Switches
 
@@ -26,9 +26,10 @@ class Entry:
         self, call: Call, key: int, lineage: Lineage, generator_state: Tensor | None, parking: Parking | None
     ) -> None:
         self._parking = parking
-        self._held = {id(x): parking.hold(x) if parking else Held(x) for x in call.other_tensors}
-        self._call = RecordedCall(call, lambda x: slot_of(x) if type(x) is Tracked else self._held.get(id(x), x))
-        self._watches = [*map(watch_writes, self._held.values())]
+        held = {id(x): parking.hold(x) if parking else Held(x) for x in call.other_tensors}
+        self._call = RecordedCall(call, lambda x: slot_of(x) if type(x) is Tracked else held.get(id(x), x))
+        self.held = list(held.values())
+        self._watches = [*map(watch_writes, self.held)]
         self._switches = Switches(call.module if parking else None)
         self.find_module = self._call.find_module
         self.key = key
@@ -49,11 +50,13 @@ class Entry:
     def run(self, values: dict[Slot, Tensor]) -> None:
         """Make the call, and add its results to ``values``."""
         assert self._parking is not None
-        fulfill([one.tensor for one in self._held.values()])
-        self._parking.fetch(self._held.values())
+        fulfill([one.tensor for one in self.held])
+        self._parking.fetch(self.held)
+        tensors_of: dict[Slot | Held, Tensor] = {one: one.share() for one in self.held}
+        tensors_of.update((slot, values[slot]) for slot in self.inputs)
         with drawing_from(self.generator_state), self._switches.applied():
             # Take views, since the model may keep the tensors that it returns.
-            tensors = self._call.make(lambda x: values[x] if type(x) is Slot else unwrap(x), lambda x: x.view_as(x))
+            tensors = self._call.make(lambda x: tensors_of[x] if type(x) in (Slot, Held) else x, lambda x: x.view_as(x))
         if self.is_in_place:
             return
         if len(tensors) != len(self.outputs):

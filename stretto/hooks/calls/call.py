@@ -161,7 +161,9 @@ def _measure(x: Tensor) -> list[Tensor]:
     while first[0].numel() >= _EQUALLY_DRAWN:
         first = first[0]
     first = first[: _EQUALLY_DRAWN // first[0].numel()]
-    return [_find_norm(first), _find_norm(x) ** (_WEIGHT_OF_NOISE * math.sqrt(x.numel()))]
+    norm = _find_norm(x)
+    may_be_noisy = first.ne(first.reshape(-1)[0]).any()  # Not the constant border of an image.
+    return [_find_norm(first), torch.where(may_be_noisy, norm ** (_WEIGHT_OF_NOISE * math.sqrt(x.numel())), norm)]
 
 
 def _find_norm(x: Tensor) -> Tensor:

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from ..intercept import points
+from ..shared.torch_internals import has_process_group
 
 
 def find_leaves(loss: Tensor) -> list[Tensor]:
@@ -39,7 +40,7 @@ def gradients_aside(parameters: Iterable[Tensor]) -> Iterator[dict[Tensor, Tenso
 
 
 def _is_in_bucket(gradient: Tensor) -> bool:
-    return not gradient.is_sparse and gradient.untyped_storage().nbytes() > gradient.nbytes
+    return has_process_group() and not gradient.is_sparse and gradient.untyped_storage().nbytes() > gradient.nbytes
 
 
 def differentiate(loss: Tensor, scale: float) -> None:

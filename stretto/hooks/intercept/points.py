@@ -54,6 +54,7 @@ BACKWARD = Backward(
         Feature.RANK,
     ],
 )
+BACKWARD_END = Event(order=[Feature.TURN_TAKING])  # RANK fires it before the all-reduce.
 # REPLAY skips these in a skipped step, and TURN_TAKING in one without an update. MICRO_BATCHES first all-reduces its
 # sum. RANK notes the unscaled loss, checks what is clipped, and counts a step that the scaler skips.
 SCALE = Point("torch.amp:GradScaler.scale", order=[Feature.REPLAY, Feature.RANK])

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
 from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 
+from ..calls.parking import can_park
 from ..intercept import points
 from ..intercept.patch import Function, assigned
 from ..intercept.tensors import enter_dispatch_mode, force_eager
@@ -73,12 +75,13 @@ class Watcher(TorchDispatchMode):
         if not (held and self.is_watching) or is_in_backward() or is_transforming() or has_saving_hooks():
             return proceed(module, *args, **kwargs)
 
-        def pack(x: Tensor) -> tuple[Tensor, torch.device]:
-            is_activation = type(x) is Tensor and has_storage(x) and x.untyped_storage() not in held
+        def pack(x: Tensor) -> Callable[[], Tensor]:
+            is_activation = can_park(x) and has_storage(x) and x.untyped_storage() not in held
             with without_modes():
-                return x.detach().cpu() if is_activation and x.numel() > _SMALL else x.detach(), x.device
+                kept = x.detach()
+                return _move_to_host(kept) if is_activation and x.numel() > _SMALL else lambda: kept
 
-        with torch.autograd.graph.saved_tensors_hooks(pack, lambda packed: packed[0].to(packed[1])):
+        with torch.autograd.graph.saved_tensors_hooks(pack, lambda unpack: unpack()):
             return proceed(module, *args, **kwargs)
 
     @unrecorded
@@ -88,3 +91,12 @@ class Watcher(TorchDispatchMode):
             with without_modes():
                 self.trace.follow(func, args, kwargs or {}, result)
         return result
+
+
+def _move_to_host(x: Tensor) -> Callable[[], Tensor]:
+    """Return a function that brings it back with the same strides. Attention's kernels need those of their mask."""
+    device = x.device
+    layout = x.shape, x.stride()
+    span = 1 + sum((size - 1) * stride for size, stride in zip(*layout, strict=True))
+    values = x.as_strided((span,), (1,)).cpu()
+    return lambda: values.to(device).as_strided(*layout)

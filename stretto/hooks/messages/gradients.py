@@ -57,6 +57,7 @@ class Gradients(Message):
         seconds: how long it has computed since the last exchange. An early offer expects as long as the last one.
         deviation: why it does not train as it does alone.
         inputs: from a plain loop now and then, a number for each micro-batch, on which all machines must agree.
+        noise_source: with ``inputs``, the model of its GPU if the loop draws there. Other models draw other numbers.
         seed: what the script has given to ``torch.manual_seed()``.
         is_whole: with slices or turns, whether it has all samples, as of a batch that was read ahead uncut.
         steps: how many the all-reduce stands for. With turns, those of a cycle.
@@ -93,6 +94,7 @@ class Gradients(Message):
     seconds: float = 0.0
     deviation: Reason | None = None
     inputs: tuple[float, ...] = ()
+    noise_source: str = ""
     seed: int = 0
     is_whole: bool = False
     steps: int = 1

@@ -28,7 +28,7 @@ def keep_plateaus(schedulers: Sequence[Any]) -> Callable[[], None]:
 def keep_statistics(modules: Modules, averages: Sequence[Tensor], scaler: Any) -> Callable[[], None]:
     """Return a function that does the same for the statistics of norms, for moving averages and a ``GradScaler``."""
     statistics = (x for module in modules if module.is_norm for x in module.buffers.values())
-    buffers = [(x, x.detach().clone()) for x in (*statistics, *averages)]
+    buffers = [(x, x.detach().to("cpu", copy=True)) for x in (*statistics, *averages)]
     state = scaler and scaler.state_dict()
 
     def restore() -> None:

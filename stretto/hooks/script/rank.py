@@ -204,6 +204,7 @@ class Rank:
                 with torch.enable_grad():
                     tensors = tensors * factor if isinstance(tensors, torch.Tensor) else [x * factor for x in tensors]
             proceed(tensors, *args, **kwargs)
+            points.BACKWARD_END.fire()
         finally:
             self.gradients.end_backward()
         self._after_backward()

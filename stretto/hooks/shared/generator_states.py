@@ -59,6 +59,27 @@ class UsedDevices:
 USED_DEVICES: Final = UsedDevices()
 
 
+class NoiseSource:
+    """Tells on which model of GPU a script draws. A large draw advances the generators of two models unequally."""
+
+    def __init__(self) -> None:
+        self._step = -1
+        self._before: list[Tensor] = []
+        self._latest: list[Tensor] = []
+
+    def find(self, step: int) -> str:
+        """Return the model's name if the script has drawn there since the last call for an earlier step."""
+        if step != self._step:
+            self._step = step
+            self._before = self._latest
+        generators = USED_DEVICES.list_generators()
+        self._latest = [generator.get_rng_state() for generator in generators]
+        if len(self._before) == len(generators) and all(map(torch.equal, self._before, self._latest)):
+            return ""
+        module, device = generators[0]
+        return str(module.get_device_name(device)) if hasattr(module, "get_device_name") else ""
+
+
 def list_generator_owners() -> list[Any]:
     """Return the objects whose ``get_rng_state()`` matters to this process. The first is ``torch``, for the CPU."""
     return [torch, *USED_DEVICES.list_generators()]

@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from contextlib import nullcontext
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from ..accumulation.parking import can_park, copy_to_host
+from ..calls.parking import can_park
 from ..intercept import points
 from ..intercept.patch import Function
 from ..intercept.tensors import peek_gradient
 from ..script.gradients.tiled import parameters_of
 from ..script.rank import Rank
-from ..shared.devices import wait_for
 from ..shared.features import Feature
 from ..step.controller import StepController
-
-_BYTES_ON_DEVICE: Final = 1 << 22
+from .earlier_sum import EarlierSum
 
 
 class TurnGradients:
@@ -27,7 +26,7 @@ class TurnGradients:
         self._rank = rank
         self._controller = controller
         self._latest: list[tuple[Tensor, Tensor]] = []  # An idle step shows them, since a loop may log their norm.
-        self._sum: list[tuple[Tensor, Tensor]] = []  # Of this machine's earlier turns in the cycle.
+        self._sum = EarlierSum()
         self._summed_step = 0
         self._norm: Tensor | None = None
         self._has_bypassed_scaler = False
@@ -43,16 +42,21 @@ class TurnGradients:
         """Free the memory that the step needs."""
         self._latest = []
         if (turn := self._controller.orders.turn) is None or not turn.earlier:
-            self._sum = []
+            self._sum = EarlierSum()
+
+    def make_room(self) -> None:
+        """Move what ``zero_grad()`` has dropped to the host, before a model computes, as for an evaluation."""
+        self._latest = [(p, x.cpu() if can_park(x) and peek_gradient(p) is not x else x) for p, x in self._latest]
 
     def skip(self) -> None:
         """Leave out the backward pass of another machine's batch."""
         self._rank.skip_backward()
         if not self._controller.work.is_idle:
-            self._add_sum()
+            self._sum.add_now()
             return
         if not self._latest:
             self._latest = [(p, torch.zeros_like(p)) for p in parameters_of(self._rank.optimizers) if p.requires_grad]
+        self._latest = [(p, gradient.to(p.device)) for p, gradient in self._latest]
         for p, gradient in self._latest:
             if p.grad is None and p.requires_grad:
                 p.grad = gradient
@@ -61,29 +65,14 @@ class TurnGradients:
         """Make a backward pass. If the cycle's update comes later, keep the gradients from ``zero_grad()``."""
         controller = self._controller
         is_own_turn = controller.orders.turn is not None and not controller.work.is_idle
-        if is_own_turn and self._summed_step != controller.counter.current_step:
-            self._add_sum()
+        adds_sum = is_own_turn and self._summed_step != controller.counter.current_step
         self._latest = []
-        proceed(*args, **kwargs)
+        with self._sum.added_in_backward() if adds_sum else nullcontext():
+            proceed(*args, **kwargs)
         self._latest = self._list_gradients()
         if is_own_turn and controller.all_reduce.skips_update:
-            self._keep_sum()
+            self._sum = EarlierSum(self._latest)
             self._summed_step = controller.counter.current_step
-
-    def _keep_sum(self) -> None:
-        self._sum = []
-        room = _BYTES_ON_DEVICE
-        for p, gradient in self._latest:
-            is_parked = can_park(gradient) and (room := room - gradient.nbytes) < 0
-            self._sum.append((p, copy_to_host(gradient) if is_parked else gradient.clone()))
-
-    def _add_sum(self) -> None:
-        for device in {p.device for p, gradient in self._sum if gradient.device != p.device}:
-            wait_for(device)
-        while self._sum:
-            p, gradient = self._sum.pop()
-            gradient = gradient.to(p.device, non_blocking=True)
-            p.grad = gradient if p.grad is None else p.grad.add_(gradient)
 
     def _list_gradients(self) -> list[tuple[Tensor, Tensor]]:
         """A read of ``grad`` would end the sum of a loop that accumulates."""

@@ -8,8 +8,8 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from ..accumulation.parking import Held, Parking, can_park, unwrap
 from ..calls.outputs import is_cache
+from ..calls.parking import Held, Parking, can_park, unwrap
 from ..calls.trees import leaves, map_leaves
 from ..past.stand_ins import connect
 from ..shared.torch_internals import count_writes

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final
@@ -12,13 +12,14 @@ from weakref import WeakValueDictionary, ref
 import torch
 from torch import Tensor, nn
 
-from ..accumulation.parking import Parking
 from ..calls.call import Call
+from ..calls.parking import Parking
 from ..calls.trees import list_tensors, outline
 from ..data.random_streams import RandomStreams
 from ..intercept import points
 from ..shared.generator_states import GeneratorStates
 from ..shared.torch_internals import NormBase
+from ..shared.unrecorded import unrecorded
 from .kept import Kept
 from .memory import ModelMemory
 
@@ -46,7 +47,8 @@ class TurnOutputs:
         has_other_inputs: whether a call of this idle step has got other values than it has in that step.
     """
 
-    def __init__(self, streams: RandomStreams) -> None:
+    def __init__(self, streams: RandomStreams, before_computing: Callable[[], None]) -> None:
+        self._before_computing = before_computing
         self._streams = streams
         self._results: dict[object, list[_Result]] = {}
         self._unused: dict[object, deque[_Result]] = {}
@@ -78,9 +80,15 @@ class TurnOutputs:
         self._is_inspected = False
         return may_skip
 
+    @unrecorded
+    def make_room(self) -> None:
+        """Free the device for a call that is computed."""
+        self.parking.make_room()
+        self._before_computing()
+
     def record(self, module: nn.Module, call: Call) -> Any:
         """Make the call, and keep its result."""
-        self.parking.make_room()
+        self.make_room()
         self._calls_without_gradients += not call.has_gradients
         is_one_of_many = not call.has_gradients and self._calls_without_gradients > _MOST_WITHOUT_GRADIENTS
         if is_one_of_many or _is_evaluation(module, call) or _wants_input_gradient(call):
@@ -107,7 +115,7 @@ class TurnOutputs:
             self._has_repeated |= call.has_gradients
             result.generators.restore()
             return result.outputs.repeat()
-        self.parking.make_room()
+        self.make_room()
         with keeping_statistics(module):
             return call.make()
 

@@ -53,7 +53,7 @@ class TurnsWithLoader:
         self._is_forced = is_forced
         self._rhythms = WeakKeyDictionary[Pass, Rhythm]()
         self._iterators = WeakValueDictionary[Pass, TurnIterator]()
-        self._outputs = TurnOutputs(data.streams)
+        self._outputs = TurnOutputs(data.streams, gradients.make_room)
         self._gradients = gradients
         self._is_installed = False
         self._misfits = 0
@@ -166,7 +166,10 @@ class TurnsWithLoader:
             self._gradients.begin_computing()
 
     def _on_module(self, proceed: Function, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
-        if self._step is None or points.BACKWARD.is_running or is_transforming() or not has_parameters(module):
+        if points.BACKWARD.is_running or is_transforming() or not has_parameters(module):
+            return proceed(module, *args, **kwargs)
+        if self._step is None:
+            self._outputs.make_room()
             return proceed(module, *args, **kwargs)
         turn = self._controller.orders.turn
         with unrecorded:

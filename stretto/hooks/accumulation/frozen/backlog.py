@@ -9,13 +9,13 @@ import torch
 from torch import Tensor
 
 from ...calls.call import LIKE_OTHER, Call, asks_for_shape, ignores_values, name_of
+from ...calls.parking import Parking, unwrap
 from ...calls.tape import RecordedCall
 from ...calls.trees import leaves, map_leaves
 from ...shared.errors import UsageError
 from ...shared.unrecorded import unrecorded
 from ..examples import make_template
 from ..forward_state import ForwardState
-from ..parking import Parking, unwrap
 from ..switches import Switches
 from .forecasts import Forecast, Forecasts
 from .promises import Promise, Ticket, disguised, find_promises, fulfill, make_promise, maker_of, ticket_of

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from ...calls.outputs import Shape, TensorExample
+from ...calls.parking import Held
 from ...calls.tracked import find_tracked, owner_of
 from ...calls.trees import leaves
 from ...shared.torch_internals import (
@@ -20,7 +21,6 @@ from ...shared.torch_internals import (
     swap_contents,
     without_subclasses,
 )
-from ..parking import Held
 
 _ORIGIN: Final = "_stretto_promise"
 

@@ -17,6 +17,7 @@ from ...data.rank_data import RankData
 from ...intercept.patch import Function
 from ...messages.gradients import Gradients, Overlap, Proceed, ReadGradients, ScalerState, WriteGradients
 from ...messages.rounds import Order
+from ...shared.generator_states import NoiseSource
 from ...shared.reasons import Cause, because
 from ...shared.torch_internals import count_ranks, has_addresses, has_process_group, local_tensor, multiply_all
 from ...shared.unrecorded import unrecorded
@@ -78,6 +79,7 @@ class GradientExchange:
         """The all-reduces of each recent step."""
         self._lap_seconds = 0.0
         self._read_seconds = 0.0
+        self._noise_source = NoiseSource()
         self._lap_begun = clock.now()
         self._withheld: list[tuple[Tensor, Tensor | None]] = []
         self.compute_whole_batch: Callable[[], float | None] = lambda: None
@@ -253,6 +255,7 @@ class GradientExchange:
                 loss=loss * contribution.weight if contribution.weight else 0.0,
                 deviation=self._controller.training.deviation,
                 inputs=inputs,
+                noise_source=self._noise_source.find(contribution.global_step) if inputs else "",
                 can_go_alone=self._controller.training.runs_whole_loop and not self._controller.syncs.has_synced,
                 seed=self._data.streams.seed_of_script,
                 **self._describe_samples(),

@@ -33,8 +33,8 @@ def _find_pairs(modules: Modules, trained: Collection[Tensor]) -> Iterator[tuple
     bare = [local_part(x) for x in trained if parameters.pop(id(x), None) is None]
     if not bare:
         return
-    if kind := accelerator_in_use():  # (the copies may be under way on another stream)
-        torch.get_device_module(kind).synchronize()
+    for device in {x.device for x in (*parameters.values(), *bare) if x.device.type == accelerator_in_use()}:
+        torch.get_device_module(device).synchronize(device)  # The copies may be under way on another stream.
     shapes = {x.shape for x in bare}
     candidates: dict[tuple[torch.Size, torch.dtype, int], list[Tensor]] = {}
     for x in (local_part(p) for p in parameters.values() if p.requires_grad):

@@ -135,7 +135,11 @@ def is_each_once(offers: Offers) -> bool:
 
 def have_same_inputs(offers: Offers) -> bool:
     """Return whether scripts that each run the whole loop agree on what its micro-batches are."""
-    by_micro_batch = zip(*(offer.inputs for offer in offers.values() if offer.inputs), strict=False)
+    by_source: dict[str, list[tuple[float, ...]]] = {}
+    for offer in offers.values():
+        if offer.inputs:
+            by_source.setdefault(offer.noise_source, []).append(offer.inputs)
+    by_micro_batch = (numbers for alike in by_source.values() for numbers in zip(*alike, strict=False))
     return all(max(numbers) - min(numbers) < _ROUNDING for numbers in by_micro_batch)
 
 

@@ -6,9 +6,10 @@ host. So a constant mask, or a view of a data set on the device, is never copied
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any, Final
-from weakref import WeakSet, WeakValueDictionary
+from weakref import WeakSet, WeakValueDictionary, ref
 
 import torch
 from torch import Tensor
@@ -17,15 +18,20 @@ from ..shared.devices import accelerator_in_use, wait_for
 from ..shared.torch_internals import count_users
 
 _SMALL_BYTES: Final = 1 << 16
-_MOST_PINNED_BYTES: Final = 1 << 28
+_MOST_PINNED_BYTES: Final = 1 << 30
 """PyTorch rounds pinned memory up to a power of two, and never returns it."""
+_pinned = WeakValueDictionary[int, Tensor]()
 
 
 def copy_to_host(x: Tensor) -> Tensor:
     """Begin a copy. Wait for the device before reading it."""
     if x.is_cuda:  # A prefetcher's stream must not reuse the memory meanwhile.
         x.record_stream(torch.cuda.current_stream(x.device))
-    return x.to("cpu", non_blocking=x.nbytes <= _MOST_PINNED_BYTES)
+    if x.nbytes + sum(other.nbytes for other in _pinned.values()) > _MOST_PINNED_BYTES:
+        return x.cpu()
+    on_host = x.to("cpu", non_blocking=True)
+    _pinned[id(on_host)] = on_host
+    return on_host
 
 
 def can_park(x: Tensor) -> bool:
@@ -40,6 +46,18 @@ class Held:
     def __init__(self, x: Tensor) -> None:
         self.tensor = x
         self.memory: _Memory | None = None
+        self.find_original: Callable[[], Tensor | None] = lambda: None
+
+    def share(self) -> Tensor:
+        """Return a tensor that keeps the memory on its device, as a graph must."""
+        return self.tensor if self.memory is None else _make_alias(self.tensor)
+
+
+def _make_alias(x: Tensor) -> Tensor:
+    with torch.inference_mode(x.is_inference()):
+        alias = x.detach()
+    vars(alias).update(vars(x))
+    return alias
 
 
 def unwrap(x: Any) -> Any:
@@ -102,9 +120,8 @@ class Parking:
         if not can_park(x := held.tensor) or x.requires_grad:
             return
         if (storage := x.untyped_storage()).nbytes() > _SMALL_BYTES and storage.resizable():  # (else it is borrowed)
-            with torch.inference_mode(x.is_inference()):
-                held.tensor = x.detach()
-            vars(held.tensor).update(vars(x))
+            held.tensor = _make_alias(x)
+            held.find_original = ref(x)
             held.memory = self._on_device[id(storage)] = self._on_device.get(id(storage)) or _Memory(storage)
             held.memory.holders.add(held)
 
@@ -112,6 +129,22 @@ class Parking:
         """Park what the script has dropped."""
         if self._on_device or self._subclassed:
             self.fetch(())
+
+    @contextmanager
+    def borrowing(self, inputs: set[Held]) -> Iterator[None]:
+        """Inside, memory that has no other holders than these may be parked although the script still has it."""
+        self.make_room()
+        borrowed: dict[int, Held] = {}
+        for memory in [one for one in self._on_device.values() if inputs.issuperset(one.holders)]:
+            for x in [held.find_original() for held in memory.holders]:
+                if x is not None and id(x) not in borrowed and id(x.untyped_storage()) == memory.address:
+                    borrowed[id(x)] = held = Held(x)
+                    held.memory = memory
+                    memory.holders.add(held)
+        try:
+            yield
+        finally:
+            self.fetch(borrowed.values())
 
     def fetch(self, values: Iterable[object]) -> None:
         """Bring back the kept tensors among these values, in exchange for the others."""
