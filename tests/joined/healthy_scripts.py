@@ -159,6 +159,14 @@ def with_closure():
         optimizer.step(lambda: loss_of(model).backward())
 
 
+def slicing_in_a_closure():
+    model = nn.Linear(3, 1)
+    optimizer = torch.optim.Adam(model.parameters())
+    for x in DataLoader(torch.randn(64, 3), 8):
+        optimizer.zero_grad()
+        optimizer.step(lambda x=x: model(x).square().mean().backward())
+
+
 def quiet():
     logging.getLogger("stretto").addFilter(lambda record: record.levelno >= logging.WARNING)
     train(make_model(), range(4))

@@ -85,6 +85,11 @@ def test_a_calm_run_says_little_and_records_the_loss_of_a_closure(healthy):
     assert len([line for line in ended.said.splitlines() if "stretto:" in line and "rank 0" not in line]) <= 6
 
 
+def test_the_gradients_of_a_closure_are_compared_like_any_others(healthy):
+    said = healthy("slicing_in_a_closure").said
+    assert "slice each batch" in said and "It matches" in said
+
+
 def test_warnings_pass_a_filter_for_warnings(healthy):
     assert "No DataLoader is divided" in healthy("quiet", "--divide=epochs").said
 

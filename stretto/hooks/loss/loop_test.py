@@ -67,6 +67,7 @@ class LoopTest:
         self._updates = self._updates_before_pass = 0  # Since the batch.
         self._steps: dict[int, int] = {}  # That of each trained batch of the present test, by its number.
         self._batches = 0
+        self._awaits_closure = False  # Whether optimizer.step() has begun before the backward pass of its batch.
         self._own_loss: float | None = None  # The all-reduce replaces it in the script's tensor.
         self._begun = time.monotonic()
         self._seconds = 0.0
@@ -111,6 +112,9 @@ class LoopTest:
         self._steps = {}
 
     def _before_update(self) -> None:
+        if self._recording is not None and self._batches not in self._steps:
+            self._awaits_closure = True
+            return
         self._updates += 1
         if self._recording is None:
             self.end_batch()
@@ -118,6 +122,7 @@ class LoopTest:
             self._recording.is_paused = True
 
     def _resume(self) -> None:
+        self._awaits_closure = False
         if self._recording is not None:
             self._recording.is_paused = False
 
@@ -135,7 +140,10 @@ class LoopTest:
         try:
             yield
         finally:
-            self._resume()
+            if self._awaits_closure:
+                self._before_update()
+            else:
+                self._resume()
 
     def examine(self, findings: Findings, loss: Tensor, reference: Reference, ordinal: int) -> None:
         """Note in ``findings`` and in the ``reference`` of this loss what slices would do to its gradient."""
