@@ -11,7 +11,7 @@ from stretto.hooks.accumulation.forward_passes import ForwardPasses, MicroBatchP
 from stretto.hooks.accumulation.forward_state import ForwardState
 from stretto.hooks.accumulation.frozen.calls import FrozenCalls
 from stretto.hooks.accumulation.takeover import replacing_last
-from stretto.hooks.calls.parking import Parking
+from stretto.hooks.calls.parking import Parking, parked
 from stretto.hooks.intercept import points
 from stretto.hooks.shared.shortcut_use import Shortcuts
 from stretto.hooks.turns import earlier_sum
@@ -103,3 +103,12 @@ def test_the_gradients_of_earlier_turns_return_only_as_the_backward_pass_frees_a
     assert torch.ops.standin.pop_peak() < alone + 4 * once[0].nbytes
     assert all(p.grad.cpu().equal(2 * gradient) for p, gradient in zip(model.parameters(), once, strict=True))
     assert unused.grad.tolist() == [1] * 4
+
+
+@in_fork
+def test_the_inputs_of_a_script_make_room_for_a_while_unless_a_view_needs_them():
+    x, viewed = X.to(DEVICE), X.to(DEVICE)
+    row = viewed[1]
+    with parked([x, viewed]):
+        assert torch.ops.standin.allocated() == X.nbytes and row.cpu().equal(X[1])
+    assert x.cpu().equal(X)

@@ -160,3 +160,13 @@ class Parking:
         for memory in needed:
             memory.fetch()
             self._on_device[memory.address] = memory
+
+
+@contextmanager
+def parked(tensors: Iterable[Tensor]) -> Iterator[None]:
+    """Inside, these tensors of the script are empty and wait on the host, unless others share their memory."""
+    parking = Parking()
+    held = set(map(parking.hold, tensors))
+    with parking.borrowing(held):
+        parking.make_room()
+        yield

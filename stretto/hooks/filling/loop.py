@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from threading import get_ident
 from typing import Any
+from weakref import WeakValueDictionary
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
+from ..calls.parking import parked
 from ..calls.trees import list_tensors
 from ..data.passes import Pass
 from ..intercept import points
@@ -63,6 +65,7 @@ class Filling:
         self.observe: Function | None = None
         self.batch: FilledBatch | None = None
         self.is_loading = False
+        self._inputs = WeakValueDictionary[int, Tensor]()  # What the models have got.
 
     def install(self) -> None:
         points.MODULE_CALL.set(Feature.FILLING, self._on_module)
@@ -100,6 +103,11 @@ class Filling:
             finally:
                 self.end()
 
+    def without_inputs(self, needed: Iterable[object]) -> AbstractContextManager[None]:
+        """Inside, the inputs that the loop's variables still have make room for those of a repeated pass."""
+        kept = set(map(id, needed))
+        return parked([x for x in self._inputs.values() if id(x) not in kept])
+
     def _load(self, proceed: Function, iterator: Any) -> Any:
         batch = self.batch
         was_on = batch is not None and batch.operations.is_on and batch.thread == get_ident()
@@ -117,6 +125,7 @@ class Filling:
         is_wanted = (self.batch or self.observe) and not self.is_loading and has_parameters(module)
         if not is_wanted or is_in_backward() or is_transforming():
             return proceed(module, *args, **kwargs)
+        self._inputs.update({id(x): x for x in list_tensors((args, kwargs))})
         if (batch := self.batch) is None:
             assert self.observe is not None
             return self.observe(proceed, module, args, kwargs)

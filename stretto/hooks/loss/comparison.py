@@ -71,6 +71,7 @@ class GradientComparison:
         with ExitStack() as stack:
             stack.enter_context(without_dispatch_modes())
             stack.enter_context(gradients_aside([*self._parameters, *find_leaves(self._loss)]))
+            stack.enter_context(self._filling.without_inputs(self._forward.older_tensors))
             enter_dispatch_mode(CopiedGenerators(), stack)  # type: ignore[no-untyped-call]
             with self._forward.isolated(), self._filling.repeating(None):
                 again = self._forward.run(self._place(batch), follows_sizes=False, prepare=_restore).item()

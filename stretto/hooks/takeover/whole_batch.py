@@ -105,7 +105,11 @@ class WholeBatch:
         if (forward := self._find_forward()) is None or (own := self._slice) is None or not self._is_only_pass:
             return None
         # After an exception, the run says that the step has lacked samples.
-        with suppress(Exception), gradients_aside(parameters_of(self._rank.optimizers)) as gradients:
+        with (
+            self._filling.without_inputs([*own.inputs, *forward.older_tensors]),
+            suppress(Exception),
+            gradients_aside(parameters_of(self._rank.optimizers)) as gradients,
+        ):
             follows_sizes = next(x for x in (False, True) if self._reproduces(forward, own, gradients, follows_sizes=x))
             whole = list_inputs(self._data.load_whole_batch(own.of_pass))
             placed = copy_inputs(whole, list_devices(own.inputs))

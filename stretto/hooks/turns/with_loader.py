@@ -69,7 +69,7 @@ class TurnsWithLoader:
         self._is_installed = True
         self._gradients.install()
         points.MODULE_CALL.set(Feature.TURN_TAKING, self._on_module)
-        points.EPOCH_END.set(Feature.TURN_TAKING, self._end_step)
+        points.EPOCH_END.set(Feature.TURN_TAKING, self._end_epoch)
 
     def wrap(self, current: Pass, iterator: Any) -> Any:
         is_disabled = TURN_TAKING in self._data.shortcuts.disabled
@@ -207,6 +207,11 @@ class TurnsWithLoader:
         self._before_repeating.restore()
         self._before_repeating = None
         self._has_misfit = self._has_misfit or self._outputs.has_other_inputs
+
+    def _end_epoch(self) -> None:
+        """The next step is computed, and an evaluation may need the memory."""
+        self._end_step()
+        self._outputs.forget()
 
     def _judge_last_turn(self) -> None:
         if self._has_misfit is not None and self._misfits < _PATIENCE:

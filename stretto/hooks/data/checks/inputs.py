@@ -11,6 +11,7 @@ import torch
 from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
 from torch.utils.hooks import RemovableHandle
 
+from ...shared.torch_internals import without_modes
 from ..digests import arrays_in, digest
 
 _STEPS: Final = 3
@@ -79,13 +80,15 @@ class ModelInputs:
         self._depth += get_ident() == self._thread
 
     def _after_call(self, _: object, *inputs_and_output: Any) -> None:
-        """Computes nothing, since a checkpointed layer must repeat the same operations."""
+        """Its copies stay hidden, since a checkpointed layer must repeat the same operations."""
         if get_ident() != self._thread:
             return
         self._depth -= 1
         if not self._depth and torch.is_grad_enabled() and len(self._tensors) < _MAX_TENSORS:
             found = arrays_in(inputs_and_output[:-1])
-            self._tensors += [x for x in found if type(x) is torch.Tensor and x.grad_fn is None and x.numel() > 1]
+            tensors = [x for x in found if type(x) is torch.Tensor and x.grad_fn is None and x.numel() > 1]
+            with without_modes():
+                self._tensors += [x if x.is_cpu or x.is_meta else x.detach().cpu() for x in tensors]
 
     def _pop_sums(self) -> list[str]:
         tensors = self._tensors
