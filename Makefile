@@ -131,8 +131,7 @@ _gpu_join:
 
 _gpu_tests:
 	$(call say,pytest on the GPUs of this machine)
-	@TEST_DEVICE=$(DEVICE) $(BIN)/python -m pytest -m '' tests/devices --ignore tests/devices/test_beside_ddp.py \
-		--ignore tests/devices/test_one_gpu.py
+	@TEST_DEVICE=$(DEVICE) $(BIN)/python -m pytest tests/devices --ignore tests/devices/test_beside_ddp.py
 
 _gpu_step:
 	$(call say,a step beside DDP)

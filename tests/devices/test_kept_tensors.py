@@ -4,11 +4,13 @@ from contextlib import nullcontext
 
 import pytest
 import torch
+from support.device_memory import SCALE
 from support.devices import DEVICE, in_fork, standin_only
 from torch import nn
 
 from stretto.hooks.accumulation.forward_passes import ForwardPasses, MicroBatchPlace
 from stretto.hooks.accumulation.forward_state import ForwardState
+from stretto.hooks.accumulation.frozen import candidate
 from stretto.hooks.accumulation.frozen.calls import FrozenCalls
 from stretto.hooks.accumulation.takeover import replacing_last
 from stretto.hooks.calls.parking import Parking, parked
@@ -56,16 +58,18 @@ def test_an_output_of_a_turn_waits_on_the_host_and_still_shows_a_write():
 def test_the_peak_does_not_grow_with_the_micro_batches_that_are_skipped_and_taken_over():
     student, teacher = nn.Linear(8, 8).to(DEVICE), nn.Linear(8, 8).to(DEVICE).requires_grad_(False)
 
+    candidate._SAMPLED_NUMEL //= SCALE
     x = targets = None
 
     def find_loss(number):
         nonlocal x, targets
         targets = teacher(x := (X + number).to(DEVICE))
-        return nn.functional.mse_loss(student(x), targets)
+        return nn.functional.mse_loss(student(x), targets).clone()  # (the mean has the storage of all terms)
 
     def find_gradient(loss):
         return torch.autograd.grad(loss, student.weight)[0].tolist()
 
+    torch.ops.standin.pop_peak()
     expected = [find_gradient(find_loss(number)) for number in range(8)]
     alone = torch.ops.standin.pop_peak()
     state = ForwardState(nullcontext, Shortcuts(), print)
@@ -79,7 +83,7 @@ def test_the_peak_does_not_grow_with_the_micro_batches_that_are_skipped_and_take
             frozen.after_forward()
             passes.append(forwards.on_backward(loss, is_skipped=True).take_recorded())
         with replacing_last(passes):
-            assert [find_gradient(one.repeat()) for one in passes[::-1] if one.prepare()] == expected[::-1]
+            assert [find_gradient(one.repeat()) for one in passes if one.prepare()] == expected
         assert x.cpu().equal(X + 7)
         forwards.before_update()
         frozen.before_update()
@@ -92,6 +96,7 @@ def test_the_gradients_of_earlier_turns_return_only_as_the_backward_pass_frees_a
     model = nn.Sequential(*(nn.Linear(64, 64) for _ in range(32))).to(DEVICE)
     unused = nn.Parameter(torch.zeros(4).to(DEVICE))
     x = X.view(-1, 64)[:128].to(DEVICE)
+    torch.ops.standin.pop_peak()
     model(x).sum().backward()
     alone = torch.ops.standin.pop_peak()
     once = [p.grad.cpu() for p in model.parameters()]

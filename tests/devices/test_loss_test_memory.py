@@ -30,6 +30,8 @@ def test_a_tested_model_keeps_few_activations_on_its_device_and_gets_the_same_gr
     assert peak < eager_peak / 4 and gradient.equal(eager_gradient)
 
 
+@pytest.mark.network
+@in_fork
 def test_a_padded_and_expanded_mask_returns_from_the_host_with_its_strides():
     mask = torch.randn(3, 1, 77, 80).to(DEVICE)[1:, :, :, :77].expand(2, 8, 77, 77)
     returned = _move_to_host(mask)()

@@ -29,7 +29,9 @@ def train(accumulation, machine):
     for number, (x, y) in enumerate(loader, 1):
         with torch.autocast(DEVICE, torch.float16):
             loss = nn.functional.cross_entropy(model(x.to(DEVICE)), y.to(DEVICE))
+        calls = len(computed)
         scaler.scale(loss).backward()
+        del computed[calls:]  # The first comparisons of gradients would weigh much in so few steps.
         assert 0 < loss.item() < 3
         if not number % accumulation:
             scaler.step(optimizer)

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from ..intercept import points
 from ..shared.torch_internals import has_process_group
+from .parking import giving_back
 
 
 def find_leaves(loss: Tensor) -> list[Tensor]:
@@ -34,9 +35,10 @@ def gradients_aside(parameters: Iterable[Tensor]) -> Iterator[dict[Tensor, Tenso
             p.grad = None
         yield kept
     finally:
-        for p, gradient in kept.items():
-            p.grad = None
-            p.grad = None if gradient is None else gradient.to(p.device)
+        with giving_back():
+            for p, gradient in kept.items():
+                p.grad = None
+                p.grad = None if gradient is None else gradient.to(p.device)
 
 
 def _is_in_bucket(gradient: Tensor) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from traceback import clear_frames
 from typing import Any, Final
 from weakref import WeakSet, WeakValueDictionary, ref
 
@@ -38,6 +39,15 @@ def can_park(x: Tensor) -> bool:
     if type(x) is not Tensor or x.is_cpu or x.device.type != accelerator_in_use():
         return False
     return x.layout is torch.strided and not (x.is_nested or x.is_quantized or x.is_complex() or x.is_neg())
+
+
+@contextmanager
+def giving_back() -> Iterator[None]:
+    """Surround the return of the script's own tensors. It must not go on without them, whatever it catches."""
+    try:
+        yield
+    except RuntimeError as error:
+        raise SystemExit(f"stretto: the script's tensors cannot return to their device: {error}") from error
 
 
 class Held:
@@ -143,8 +153,12 @@ class Parking:
                     memory.holders.add(held)
         try:
             yield
+        except Exception as error:
+            clear_frames(error.__traceback__)  # After a lack of memory, they hold the activations.
+            raise
         finally:
-            self.fetch(borrowed.values())
+            with giving_back():
+                self.fetch(borrowed.values())
 
     def fetch(self, values: Iterable[object]) -> None:
         """Bring back the kept tensors among these values, in exchange for the others."""
@@ -167,6 +181,8 @@ def parked(tensors: Iterable[Tensor]) -> Iterator[None]:
     """Inside, these tensors of the script are empty and wait on the host, unless others share their memory."""
     parking = Parking()
     held = set(map(parking.hold, tensors))
+    for device in {one.tensor.device for one in held if one.memory is not None}:
+        torch.get_device_module(device).synchronize(device)  # A prefetcher's stream may still write one.
     with parking.borrowing(held):
         parking.make_room()
         yield

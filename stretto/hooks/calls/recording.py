@@ -107,7 +107,7 @@ class Recording(TorchFunctionMode):
         changed = call.leaves[0] if call.name in ("register_hook", "__set__") else call.target
         return Statement(
             recorded,
-            targets=[self._numbers.get(changed, -1)] if isinstance(changed, Tensor) else [],
+            targets=[self._numbers.get(x, -1) for x in list_tensors(changed)],
             generators=GeneratorStates(),
             state=None if call.module is None else ModuleState(call.module, is_deep=True),
             follows_read=self._has_read,

@@ -65,7 +65,7 @@ class Filling:
         self.observe: Function | None = None
         self.batch: FilledBatch | None = None
         self.is_loading = False
-        self._inputs = WeakValueDictionary[int, Tensor]()  # What the models have got.
+        self._inputs = WeakValueDictionary[int, Tensor]()  # What the models have got since the last batch.
 
     def install(self) -> None:
         points.MODULE_CALL.set(Feature.FILLING, self._on_module)
@@ -109,6 +109,7 @@ class Filling:
         return parked([x for x in self._inputs.values() if id(x) not in kept])
 
     def _load(self, proceed: Function, iterator: Any) -> Any:
+        self._inputs.clear()
         batch = self.batch
         was_on = batch is not None and batch.operations.is_on and batch.thread == get_ident()
         if was_on:

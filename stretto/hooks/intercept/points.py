@@ -77,6 +77,7 @@ SCALER_UPDATE = Point("torch.amp:GradScaler.update", order=[Feature.REPLAY, Feat
 BEFORE_UPDATE = Event(
     order=[Feature.FILLING, Feature.RECORDING, Feature.TURN_TAKING, Feature.MICRO_BATCHES, Feature.REPLAY]
 )
+BEFORE_CLOSURE = Event(order=[Feature.RECORDING])  # Follows if the step has a closure.
 STEP_END = Event(
     order=[
         Feature.LOSS_WEIGHTS,

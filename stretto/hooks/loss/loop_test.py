@@ -82,6 +82,7 @@ class LoopTest:
         """Call it for each whole batch that the trace has labeled."""
         self.end_batch()
         points.BEFORE_UPDATE.set(Feature.RECORDING, self._before_update)
+        points.BEFORE_CLOSURE.set(Feature.RECORDING, self._before_closure)
         points.AFTER_SYNC.set(Feature.RECORDING, self._resume)
         with without_modes():
             inputs = list_inputs(content)
@@ -112,14 +113,18 @@ class LoopTest:
         self._steps = {}
 
     def _before_update(self) -> None:
-        if self._recording is not None and self._batches not in self._steps:
-            self._awaits_closure = True
-            return
         self._updates += 1
         if self._recording is None:
             self.end_batch()
         else:
             self._recording.is_paused = True
+
+    def _before_closure(self) -> None:
+        """The update comes only after the backward pass."""
+        if self._recording is not None and self._batches not in self._steps:
+            self._updates -= 1
+            self._resume()
+            self._awaits_closure = True
 
     def _resume(self) -> None:
         self._awaits_closure = False

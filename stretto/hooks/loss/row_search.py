@@ -51,6 +51,7 @@ class RowSearch:
         self._samples = 0
         self._lists: dict[int, Any] = {}  # Those of the batch, such as its texts.
         self._inner = WeakSet[Any]()  # The storages with samples that a model has made, and has not returned.
+        self._returned = WeakSet[Any]()  # Those that it has returned, with samples or without.
         self._latest = WeakSet[Any]()  # Those that follow from the latest batch.
         self._draws = Counter[object]()
         self._reads = ReadCounter()
@@ -112,6 +113,7 @@ class RowSearch:
         self._is_in_forward = is_of_step
         with without_modes(), unrecorded:
             self._inner -= _list_storages(result)
+            self._returned |= _list_storages(result)
             found = CallLayout(arguments, has_rows(arguments) and self._find_layout(result, "outputs"))
         if is_recorded and found not in (known := self._layout.calls.setdefault(module, [])):
             known.append(found)
@@ -206,10 +208,12 @@ class RowSearch:
         with_rows = [x for x in call.inputs if self._has_rows(x)]
         if any(x.untyped_storage() in self._inner for x in with_rows):
             self._refuse("its loop uses activations that the model does not return")
-        has_weights = any(
-            x.requires_grad and not self._trace.has_samples(x) for x in call.inputs[call.name == "copy" :]
-        )
-        if with_rows and has_weights and torch.is_grad_enabled():
+        weights = [x for x in call.inputs[call.name == "copy" :] if x.requires_grad and not self._trace.has_samples(x)]
+        if not (with_rows and weights and torch.is_grad_enabled()):
+            return
+        if any(storage in self._returned for storage in _list_storages(weights)):
+            self._refuse("it trains a model on inputs that are not from the batch, as from a replay buffer")
+        else:
             self._refuse("it uses weights outside the call of a module, as after model.forward(x) in place of model(x)")
 
     def _watch_forward(self, call: Operation, args: Any, result: Any) -> None:

@@ -28,6 +28,8 @@ from ..shared.unrecorded import unrecorded
 from .trace import Trace
 
 _SMALL: Final = 1 << 10
+_MOST_GAPS: Final = 4
+"""A view that is spread more thinly, as over a dataset, stays on its device."""
 
 
 class Watcher(TorchDispatchMode):
@@ -98,5 +100,7 @@ def _move_to_host(x: Tensor) -> Callable[[], Tensor]:
     device = x.device
     layout = x.shape, x.stride()
     span = 1 + sum((size - 1) * stride for size, stride in zip(*layout, strict=True))
+    if span > _MOST_GAPS * x.numel():
+        return lambda: x
     values = x.as_strided((span,), (1,)).cpu()
     return lambda: values.to(device).as_strided(*layout)

@@ -291,6 +291,8 @@ class Rank:
             self._modules.uses.calls.stop()
             if self._model is None:
                 self._before_early_step(optimizer, has_closure=has_closure)
+            if has_closure:
+                points.BEFORE_CLOSURE.fire()
         if self._model is None:
             return None
         check_not_captured("optimizer.step()")

@@ -107,8 +107,8 @@ class WholeBatch:
         # After an exception, the run says that the step has lacked samples.
         with (
             self._filling.without_inputs([*own.inputs, *forward.older_tensors]),
-            suppress(Exception),
             gradients_aside(parameters_of(self._rank.optimizers)) as gradients,
+            suppress(Exception),
         ):
             follows_sizes = next(x for x in (False, True) if self._reproduces(forward, own, gradients, follows_sizes=x))
             whole = list_inputs(self._data.load_whole_batch(own.of_pass))

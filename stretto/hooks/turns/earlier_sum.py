@@ -8,6 +8,7 @@ from functools import partial
 from typing import Final
 
 from torch import Tensor
+from torch.autograd.graph import get_gradient_edge
 
 from ..calls.parking import can_park, copy_to_host
 from ..intercept import points
@@ -36,10 +37,14 @@ class EarlierSum:
     def added_in_backward(self) -> Iterator[None]:
         """Surround a backward pass. A parked gradient returns with the new one, when activations have made room."""
         self._await_copies()
+        accumulators = []  # A reentrant checkpoint has no graph yet that would keep them alive.
         with ExitStack() as hooks:
             for p, gradient in list(self._kept.items()):
                 if gradient.device != p.device and p.requires_grad:
-                    hooks.enter_context(p.register_hook(partial(self._add_to, p)))  # type: ignore[no-untyped-call]
+                    # A hook on the tensor would also run in the autograd.grad() of a custom backward pass.
+                    accumulator = get_gradient_edge(p).node
+                    hooks.enter_context(accumulator.register_prehook(partial(self._add_to, p)))
+                    accumulators.append(accumulator)
                 else:
                     self._add(p)
             if self._kept:  # The pass may not reach all parameters.
@@ -57,5 +62,6 @@ class EarlierSum:
     def _add(self, p: Tensor) -> None:
         p.grad = self._take(p) if p.grad is None else p.grad.add_(self._take(p))
 
-    def _add_to(self, p: Tensor, gradient: Tensor | None) -> Tensor | None:
-        return self._take(p).add_(gradient) if p in self._kept and gradient is not None else None
+    def _add_to(self, p: Tensor, gradients: tuple[Tensor | None]) -> tuple[Tensor] | None:
+        [gradient] = gradients
+        return (self._take(p).add_(gradient),) if p in self._kept and gradient is not None else None

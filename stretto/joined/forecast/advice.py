@@ -120,6 +120,8 @@ def _name_all_reduce(profile: ScriptProfile, rows: Sequence[RunEstimate], link: 
 
 def _describe(profile: ScriptProfile, row: RunEstimate) -> str:
     length = "" if profile.steps_left else "In a training of several minutes or more, "
+    if length and row.turns_after:
+        length = f"After step {row.turns_after:,}, "
     return f"{length}{row.machines} machines would be {_describe_speedup(row)}, {_MODELS[row.model or 'differs']}:"
 
 
