@@ -5,7 +5,6 @@ In a clone of Stretto, after ``make test`` has set up ``.venv``:
     export STRETTO_TEST_PROGRAMS=~/programs              # default: build/programs
     .venv/bin/python tests/proofs/joined                 # all programs
     .venv/bin/python tests/proofs/joined yolo timm       # the others keep their results
-    .venv/bin/python tests/proofs/joined --joined-only   # compares with the recorded runs on one machine
     .venv/bin/python tests/proofs/joined --table-only    # takes the results that make proofs-programs has left
 
 The command installs the pinned packages into that folder, with micromamba or conda. It needs root, because it runs each
@@ -28,40 +27,38 @@ from pathlib import Path
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
 from program_installs import ROOT, Missing
-from program_recipes import division, find_shortfalls, has_recipe, work
-from program_results import RESULTS, RUNS, measure, read_measured, recorded_alone
-from program_runs import is_acceptable
+from program_recipes import division, work
+from program_results import RESULTS, RUNS, measure, read_measured
+from program_runs import ONE_FINAL_MODEL, TURNS, is_acceptable
 from programs import PROGRAMS
 
 PAGE = ROOT / "docs/details/joined-programs.md"
-HEAD = "| program | name and version | result | divides | steps | samples of a machine |\n" + "|---" * 6 + "|\n"
+HEAD = "| program | name and version | division | work | difference of the weights |\n" + "|---" * 5 + "|\n"
 
 
-def describe(alone, results):
-    """Return the cells from "result" on."""
-    options, joined = list(results.items())[-1]
-    if not is_acceptable(results):
-        return f"**fails**: {joined['verdict']}", "", "", ""
+def describe_weights(joined):
+    if (difference := joined.get("difference")) is None:
+        return "not compared"
+    return f"{difference:.1g}" + ", match" * joined["claims a match"]
+
+
+def describe(program, alone, results):
+    """Return the cells from "division" on."""
+    joined = results[""]
+    if not is_acceptable(program, results):
+        return f"**fails**: {'; '.join(one['verdict'] for one in results.values())}", "", ""
     if joined["verdict"] == "refused":
-        return f"is refused after {joined['batches']} of {alone['batches']} batches", "", "", ""
-    shortfalls = list(find_shortfalls(alone, joined))
-    if joined["verdict"] == "warned":
-        shortfalls.append("evaluates a shard, with a warning")
-    outcome = "works" if has_recipe(alone) else "runs"
-    if shortfalls:
-        outcome = f"runs, but {', and '.join(shortfalls)}"
-    if options:
-        cured = [shortfall for shortfall in find_shortfalls(alone, results[""]) if shortfall not in shortfalls]
-        faults = [f"it {', and '.join(cured)}"] if cured else []
-        if results[""]["verdict"] != "right":
-            faults.append(results[""]["verdict"])
-        outcome += f". Needs `{options}`, or {'; '.join(faults)}"
-    steps = f"{alone['steps']} → {joined['steps']}" if has_recipe(alone) else ""
-    return outcome, division(alone, joined), steps, f"{alone['trained']} → {work(joined)}"
+        return "refused", "", ""
+    parts = f"{work(joined) / alone['trained']:.0%}"
+    if turns := results.get(TURNS):
+        parts += "; no turns" if turns["verdict"] == "refused" else f"; {work(turns) / alone['trained']:.0%} in turns"
+    caveats = {"warned": "; evaluates a shard", ONE_FINAL_MODEL: f"; needs `{program.options}`"}
+    return division(alone, joined) + caveats.get(joined["verdict"], ""), parts, describe_weights(joined)
 
 
 def row(name, result):
-    cells = PROGRAMS[name].title, f"`{name}` {result['version']}", *describe(result["alone"], result["joined"])
+    program = PROGRAMS[name]
+    cells = program.title, f"`{name}` {result['version']}", *describe(program, result["alone"], result["joined"])
     return f"| {' | '.join(cells)} |\n"
 
 
@@ -78,7 +75,6 @@ def main():
         "python tests/proofs/joined", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"{', '.join(PROGRAMS)} [default: all]")
-    parser.add_argument("--joined-only", action="store_true", help="compare with the recorded runs on one machine")
     parser.add_argument("--table-only", action="store_true", help="run nothing, and take the results of the last runs")
     options = parser.parse_args()
     if unknown := set(options.names) - set(PROGRAMS):
@@ -86,15 +82,14 @@ def main():
     failed = []
     for name in options.names or PROGRAMS:
         try:
-            alone = recorded_alone(name) if options.joined_only else {}
-            result = read_measured(name) if options.table_only else measure(name, alone)
+            result = read_measured(name) if options.table_only else measure(name)
         except (Missing, AssertionError) as error:
             print(f"{name} has no new result: {str(error)[-1500:]}", flush=True)
             failed.append(name)
             continue
         record(name, result)
         print(row(name, result), end="", flush=True)
-        if not is_acceptable(result["joined"]):
+        if not is_acceptable(PROGRAMS[name], result["joined"]):
             failed.append(name)
     return f"failed: {', '.join(failed)}. The logs are in {RUNS}" if failed else 0
 

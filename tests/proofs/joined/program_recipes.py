@@ -1,5 +1,6 @@
 """A program works only if it saves work and keeps its recipe. The tallies of its runs, alone and joined, tell that."""
 
+ONE_MACHINE = "one machine"
 MOST_WORK = 2 / 3
 """Of the samples that one machine trains alone. Of five images, one of two machines must take three."""
 
@@ -23,6 +24,8 @@ def shares_steps(alone, joined):
 
 
 def division(alone, joined):
+    if joined.get("machines") == 1:
+        return ONE_MACHINE
     if not saves_work(alone, joined):
         return "nothing"
     return "steps" if shares_steps(alone, joined) else "epochs"

@@ -13,20 +13,17 @@ RESULTS, RUNS = HERE / "results.json", FOLDER / "runs"
 
 def recorded_alone(name):
     """A pinned program alone does not depend on Stretto, so its tally is not measured again."""
-    recorded = json.loads(RESULTS.read_text()).get(name)
-    if recorded is None:
-        return {}
+    recorded = json.loads(RESULTS.read_text())[name]
     assert recorded["version"] == version(PROGRAMS[name]), f"record this version: python tests/proofs/joined {name}"
     return recorded["alone"]
 
 
-def measure(name, alone):
-    """``alone`` is a recorded tally, or empty."""
+def measure(name):
     program, folder = PROGRAMS[name], RUNS / name
     shutil.rmtree(folder, ignore_errors=True)
     commit = subprocess.check_output(["git", "-C", ROOT, "log", "-1", "--format=%h", "--", "stretto"], text=True)
-    alone = alone if "steps" in alone else run_alone(program, folder / "alone")
-    joined = try_joined(program, folder, alone)
+    alone, weights = run_alone(program, folder / "alone")
+    joined = try_joined(program, folder, alone, weights)
     result = {"version": version(program), "stretto": commit.strip(), "alone": alone, "joined": joined}
     (folder / "result.json").write_text(json.dumps(result))
     return result

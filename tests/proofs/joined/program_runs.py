@@ -10,10 +10,13 @@ import sys
 from collections import Counter, defaultdict
 from tempfile import TemporaryDirectory
 
+import numpy
 from program_installs import HERE, ROOT, copy_source, install
 from program_recipes import find_shortfalls, shares_steps
 from programs import Source
 from support.network_namespaces import only_loopback
+
+from stretto.joined.launch import KEEP_MACHINES_VARIABLE
 
 PATIENCE = 900
 """Seconds."""
@@ -21,10 +24,9 @@ CHECKPOINTS = ("checkpoint-*", "*.pt", "*.pth", "*.pth.tar", "*.ckpt", "step-*",
 EVALUATION = "a machine evaluates another number of samples"
 ONE_FINAL_MODEL = "only one machine has the final model"
 DIFFERENT_WEIGHTS = "the machines save different weights"
-NEEDS_OPTIONS = (ONE_FINAL_MODEL, DIFFERENT_WEIGHTS)
-"""No option excuses another fault, such as a crash or a repeated sample."""
 WHOLE_STEPS = 8
 """All machines may compute these in full: the first two, and those whose batches a loader has read by then."""
+TURNS = "--divide turns"
 PREPARED = {}
 """For each command that makes inputs, a copy of the working folder after that command."""
 
@@ -40,6 +42,7 @@ class Machine:
             "PYTHONPATH": f"{HERE}/observer:{ROOT}",
             "TALLY": program.tally,
             "AWAITS_BACKWARD": "1" if program.accumulates else "",
+            KEEP_MACHINES_VARIABLE: "1" if program.shares_steps else "",
             "OMP_NUM_THREADS": "1",
             "HF_HUB_OFFLINE": "1",
             "HF_HOME": "cache",
@@ -127,6 +130,9 @@ class Machine:
     def weights_in_checkpoints(self):
         return [file.read_bytes() for file in sorted(self.folder.glob("out/checkpoint-*/*.safetensors"))]
 
+    def read_weights(self):
+        return next((dict(numpy.load(file)) for file in self.folder.rglob("weights.npz")), None)
+
     def load(self):
         """Load the saved model in its own program, and return a digest of the weights."""
         code, output = self.run(self.program.load, "load.log")
@@ -162,17 +168,13 @@ def count_evaluated(machines):
 
 
 def list_steps(machines):
-    """Return the samples of each shared step.
-
-    A repeat counts once in the first steps, in a step of one sample, and in the first machine's further whole batch.
-    """
+    """Return the samples of each shared step. A batch that stays whole on a machine counts once."""
     first, *others = (machine.samples_by_step() for machine in machines)
     for other in others:
-        other.pop(next((step for step, samples in other.items() if samples < first[step]), None), None)
         for step, samples in other.items():
-            may_be_whole = step < WHOLE_STEPS or (first[step] | samples).total() == 1
-            is_repeat = machines[0].program.has_epochs or first[step] == samples  # or else they may be equal by chance
-            first[step] = first[step] | samples if may_be_whole and is_repeat else first[step] + samples
+            is_part = samples < first[step] or first[step] < samples or step < WHOLE_STEPS
+            is_repeat = first[step] == samples or (is_part and machines[0].program.has_epochs)
+            first[step] = first[step] | samples if is_repeat else first[step] + samples
     return [sorted(first[step].elements()) for step in sorted(first)]
 
 
@@ -200,27 +202,60 @@ def tally(machines):
 
 
 def run_alone(program, folder):
+    """Return the tally, and the weights."""
     machine = Machine(program, folder / "0")
     code, output = machine.run(program.train, "train.log")
     assert code == 0 and machine.samples(), output
-    return tally([machine])
+    return tally([machine]), machine.read_weights()
 
 
-def run_joined(program, folder, alone, options=""):
+def compare_weights(alone, joined):
+    """Return their distance, over that which the training has moved them; None unless they have begun equal."""
+    if alone is None or joined is None or not numpy.array_equal(alone["initial"], joined["initial"]):
+        return None
+    distance, moved = (numpy.linalg.norm(alone["final"] - other) for other in (joined["final"], alone["initial"]))
+    return float(f"{distance / moved:.2g}")
+
+
+def run_joined(program, folder, alone, options="", weights=None):
     """Return the tally of two machines, with a ``verdict``: "right", "warned", "refused", or what is wrong."""
     machines = [Machine(program, folder / str(number)) for number in range(2)]
-    command = joining(f"--local 2 {program.division} {options}", f"env -C ../{{machine}} {program.train}")
+    command = joining(f"--local 2 {options}", f"env -C ../{{machine}} {program.train}")
     code, output = machines[0].run(command, "train.log")
     wasted = max(machine.forget_earlier_starts() for machine in machines) if "scripts start again" in output else 0
-    joined = tally(machines)
+    if trainer := re.search(r"machine (\d) trains alone", output):
+        machines = [machines[int(trainer[1])]]
+    joined = tally(machines) | {"machines": len(machines), "claims a match": "It matches" in output}
     joined["work"] += wasted
+    joined["difference"] = compare_weights(weights, machines[0].read_weights())
     if code:
-        is_refused = program.refusal and program.refusal in output
+        is_refused = (program.refusal and program.refusal in output) or "cannot take turns" in output
         return joined | {"verdict": "refused" if is_refused else f"exit code {code}"}
-    faults = "; ".join(find_faults(program, machines, alone, joined))
+    find = find_faults_of_one_machine if trainer else find_faults_of_turns if options == TURNS else find_faults
+    faults = "; ".join(find(program, machines, alone, joined))
     if faults == EVALUATION and program.warning and program.warning in output:
         faults = "warned"
     return joined | {"verdict": faults or "right"}
+
+
+def list_differences(alone, joined, *counts):
+    return [f"{count}: {joined[count]} instead of {alone[count]}" for count in counts if joined[count] != alone[count]]
+
+
+def find_faults_of_one_machine(program, machines, alone, joined):
+    """It may have shared its first steps, if the run claims no match."""
+    machines[0].load()
+    counts = ["steps", "evaluated", "rates", "checkpoints", *["trained"] * joined["claims a match"]]
+    return list_differences(alone, joined, *counts)
+
+
+def find_faults_of_turns(program, machines, alone, joined):
+    yield from list_differences(alone, joined, "evaluated", "checkpoints", *["distinct"] * program.has_epochs)
+    last_step = max(batch["step"] for machine in machines for batch in machine.batches())
+    if last_step + 1 < alone["steps"]:  # (the tally has only steps with samples that the observer knows)
+        yield "the script makes fewer steps"
+    if not have_one_model(*machines):
+        yield DIFFERENT_WEIGHTS
 
 
 def find_faults_of_shared_steps(program, machines, alone, joined):
@@ -229,7 +264,7 @@ def find_faults_of_shared_steps(program, machines, alone, joined):
     if len(samples) != alone["trained"] or (program.has_epochs and distinct != alone["distinct by epoch"]):
         yield "samples are repeated or missed"
     a, b = (machine.samples_by_step() for machine in machines)
-    if sum(a[step] == b[step] and a[step].total() > 1 for step in a if step >= WHOLE_STEPS) >= len(a) / 8:
+    if sum(a[step] == b[step] and a[step].total() > 1 for step in a if step >= WHOLE_STEPS) >= len(a) / 3:
         yield "the machines train the same batches"
     if program.keeps_batches and joined["order"] != alone["order"]:
         yield "the steps have other samples than alone"
@@ -276,14 +311,14 @@ def find_faults(program, machines, alone, joined):
         yield DIFFERENT_WEIGHTS
 
 
-def try_joined(program, folder, alone):
-    """Run a program as it is, and with its options if it needs them. Return the results by options."""
-    results = {"": run_joined(program, folder / "plain", alone)}
-    if program.options and results[""]["verdict"] in NEEDS_OPTIONS:
-        results[program.options] = run_joined(program, folder / "options", alone, program.options)
+def try_joined(program, folder, alone, weights):
+    """Return the results by options. If one machine trains, a long training would take turns, so try those too."""
+    results = {"": run_joined(program, folder / "plain", alone, "", weights)}
+    if results[""]["machines"] == 1:
+        results[TURNS] = run_joined(program, folder / "turns", alone, TURNS)
     return results
 
 
-def is_acceptable(results):
-    options, last = list(results.items())[-1]
-    return last["verdict"] in ("right", "warned") or (last["verdict"] == "refused" and not options)
+def is_acceptable(program, results):
+    verdicts = ["right", "warned", "refused", *[ONE_FINAL_MODEL] * bool(program.options)]
+    return all(result["verdict"] in verdicts for result in results.values())

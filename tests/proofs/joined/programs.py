@@ -1,7 +1,7 @@
 """Others' training programs: where each comes from, its command, and how it loads what it has saved."""
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -36,9 +36,7 @@ class Program:
     warning: str = ""
     """Words of the warning, if a machine evaluates only its share."""
     options: str = ""
-    """For ``stretto join``, if the program does not work as it is."""
-    division: str = ""
-    """An option of each run. By default, one machine would make the few steps of a program that cannot share them."""
+    """What it needs with divided epochs."""
     prepare: str = ""
     """A command that makes the inputs for which the program's own packages are needed."""
     shares_steps: bool = False
@@ -130,7 +128,6 @@ PROGRAMS = {
         inputs.write_classes,
         "labels",
         epochs=10,
-        shares_steps=True,
     ),
     "mnist": Program(
         "PyTorch's MNIST example",
@@ -383,8 +380,8 @@ PROGRAMS = {
         write=inputs.write_language_model,
     ),
     "mmengine": Program("MMEngine", "mmengine", "python with_mmengine.py", shares_steps=True),
-    "monai": Program("MONAI", "monai", "python with_monai.py", tally="labels", shares_steps=True),
-    "geometric": Program("PyTorch Geometric", "torch-geometric", "python with_geometric.py", shares_steps=True),
+    "monai": Program("MONAI", "monai", "python with_monai.py", tally="labels"),
+    "geometric": Program("PyTorch Geometric", "torch-geometric", "python with_geometric.py"),
     "skorch": Program("skorch", "skorch", "python with_skorch.py", shares_steps=True),
     "ignite": Program(
         "Ignite",
@@ -413,7 +410,6 @@ PROGRAMS = {
         ),
         inputs.write_cyclegan,
         "cyclegan",
-        shares_steps=True,
     ),
     "mingpt": Program(
         "minGPT's `chargpt.py`",
@@ -452,10 +448,9 @@ PROGRAMS = {
         write=inputs.write_flair,
         tally="flair",
         environment="flair",
-        shares_steps=True,
     ),
 }
-_UNSHARED = (
+TRIED_WITH_EPOCHS = (
     "yolo",
     "language-model-adamw",
     "kohya",
@@ -466,4 +461,3 @@ _UNSHARED = (
     "stable-baselines",
     "streaming",
 )
-PROGRAMS |= {name: replace(PROGRAMS[name], division="--divide epochs") for name in _UNSHARED}

@@ -12,10 +12,10 @@ from dataclasses import replace
 import psutil
 import pytest
 from program_inputs import EPOCHS, FIRST_SAMPLE, SAMPLES, edit
-from program_recipes import division
+from program_recipes import ONE_MACHINE, division
 from program_results import RESULTS, RUNS, measure, recorded_alone
-from program_runs import PATIENCE, Machine, is_acceptable, joining, split_epochs, tally
-from programs import PROGRAMS
+from program_runs import PATIENCE, Machine, is_acceptable, joining, run_joined, split_epochs, tally
+from programs import PROGRAMS, TRIED_WITH_EPOCHS
 from support.ssh_hosts import SshHosts, why_unavailable
 
 pytestmark = pytest.mark.proof
@@ -54,21 +54,29 @@ def test_the_forecast_names_the_division_of_the_recorded_run(name, tmp_path):
     # Without its length, a tiny training would be taken for a long one.
     options = "" if expected == "epochs" else f"--steps {recorded_alone(name)['steps']}"
     machine = Machine(program, tmp_path)
-    plan = f"exec {sys.executable} -m stretto plan {program.division} {options} --network 10gbit,200us --json plan.json"
+    plan = f"exec {sys.executable} -m stretto plan {options} --network 10gbit,200us --json plan.json"
     code, output = machine.run(f"{plan} -- {program.train}", "plan.log")
     print(output)
     if code:
         assert joined["verdict"] == "refused" and program.refusal in output
         return
-    named = json.loads((tmp_path / "plan.json").read_text())["forecasts"][0]["division"]
-    assert {"batches": "steps", "slices": "steps"}.get(named, named) == expected
+    row = json.loads((tmp_path / "plan.json").read_text())["forecasts"][0]
+    named = {"batches": "steps", "slices": "steps"}.get(row["division"], row["division"])
+    assert row["trains_alone"] if expected == ONE_MACHINE else named == expected
     assert not list(tmp_path.glob("out/checkpoint-*"))
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_two_local_machines_train_what_one_trains_or_refuse_the_program(name):
-    results = measure(name, recorded_alone(name))["joined"]
-    assert is_acceptable(results), f"{results}; the logs are in {RUNS / name}"
+    results = measure(name)["joined"]
+    assert is_acceptable(PROGRAMS[name], results), f"{results}; the logs are in {RUNS / name}"
+
+
+@pytest.mark.parametrize("name", TRIED_WITH_EPOCHS)
+def test_two_local_machines_divide_the_epochs_on_request(name, tmp_path):
+    program = PROGRAMS[name]
+    joined = run_joined(program, tmp_path, recorded_alone(name), f"--divide epochs {program.options}")
+    assert joined["verdict"] == ("refused" if program.refusal else "right"), joined
 
 
 def keep_own_lines(file, machine):

@@ -5,9 +5,11 @@ The variable ``TALLY`` names one of ``PLACES``. If the file ``hold`` exists, the
 number of samples in that file. It continues slowly when the file is removed.
 
 With ``AWAITS_BACKWARD``, a training batch goes to the file ``computed``, and to ``trained`` only if a backward pass
-follows.
+follows. A forward pass inside ``backward()`` goes to ``repeated``. The file ``weights.npz`` gets the trained weights of
+the first rank, before their first step and at the exit.
 """
 
+import atexit
 import functools
 import gc
 import importlib.util
@@ -16,10 +18,13 @@ import os
 import sys
 import time
 from collections import Counter
+from contextlib import contextmanager
 from pathlib import Path
 
 FIRST_SAMPLE = 16
 delay, optimizers, steps = [0.0], [], Counter()
+initial_weights = {}
+backward_passes = []
 
 
 def tokens(layer, inputs):
@@ -90,7 +95,31 @@ def rate_of(optimizer):
     return rates_before_step.get(id(optimizer), float(optimizer.param_groups[0].get("lr", 0)))
 
 
+@contextmanager
+def unseen():
+    """Whoever follows the script's operations must not see the observer's."""
+    torch = sys.modules["torch"]
+    with torch._C.DisableTorchFunction(), torch._C._DisableTorchDispatch():
+        yield
+
+
+def flatten(parameters):
+    torch = sys.modules["torch"]
+    with unseen(), torch.no_grad():
+        return torch._C.TensorBase.numpy(torch.cat([p.flatten().float() for p in parameters]))
+
+
+@atexit.register
+def save_weights():
+    if initial_weights and os.environ.get("LOCAL_RANK", "0") == "0":
+        numpy = sys.modules["numpy"]
+        numpy.savez("weights", initial=numpy.concatenate([*initial_weights.values()]), final=flatten(initial_weights))
+
+
 def begin_step(optimizer, *_):
+    if not steps[id(optimizer)]:
+        for p in (p for group in optimizer.param_groups for p in group["params"] if type(p).__name__ == "Parameter"):
+            initial_weights.setdefault(p, flatten([p]))
     rates_before_step[id(optimizer)] = rate_of(optimizer)
 
 
@@ -124,7 +153,9 @@ def note(layer, samples):
     }
     any_mode = os.environ["TALLY"] in ("latents", "litgpt")  # a frozen encoder; a loop that forgets model.train()
     trains = sys.modules["torch"].is_grad_enabled() and (any_mode or getattr(layer, "training", True))
-    if trains and os.environ["AWAITS_BACKWARD"]:
+    if backward_passes:
+        append("repeated", batch)
+    elif trains and os.environ["AWAITS_BACKWARD"]:
         append("computed", batch)
         await_backward(batch)
     else:
@@ -162,8 +193,9 @@ def is_held():
 class Watcher:
     """Shows the arguments of a method to a function, from the import of its module on."""
 
-    def __init__(self, module, method, see):
+    def __init__(self, module, method, see, afterward=lambda: None):
         self.module, self.method, self.see = module, method, see
+        self.afterward = afterward
 
     def find_spec(self, name, path=None, target=None):
         if name != self.module:
@@ -181,17 +213,20 @@ class Watcher:
         @functools.wraps(method)
         def watched(*args, **kwargs):
             self.see(*args)
-            return method(*args, **kwargs)
+            try:
+                return method(*args, **kwargs)
+            finally:
+                self.afterward()
 
         setattr(getattr(module, owner), name, watched)
 
 
 def observe(layer, *args):
-    """A call without values computes nothing. Whoever follows the script's operations must not see the observer's."""
+    """A call without values computes nothing."""
     torch = sys.modules["torch"]
     if any(torch.is_tensor(x) and (x.is_meta or hasattr(x, "fake_mode")) for x in args):
         return
-    with torch._C.DisableTorchFunction(), torch._C._DisableTorchDispatch():
+    with unseen():
         note(layer, read(layer, *args))
 
 
@@ -199,6 +234,7 @@ gc.set_threshold(50_000)  # (these tiny trainings consist mostly of imports, whi
 *place, read = PLACES[os.environ["TALLY"]]
 sys.meta_path[:0] = [
     Watcher(*place, observe),
+    Watcher("torch._tensor", "Tensor.backward", lambda *_: backward_passes.append(None), backward_passes.pop),
     Watcher("torch.optim.optimizer", "Optimizer.__init__", note_optimizer),
     Watcher("keras.src.optimizers.base_optimizer", "BaseOptimizer.build", lambda one, *_: keras_optimizers.append(one)),
 ]

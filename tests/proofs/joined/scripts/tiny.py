@@ -3,10 +3,13 @@
 import hashlib
 from pathlib import Path
 
+import numpy
 import torch
 from torch import nn
 
 SAMPLES, FIRST_SAMPLE, EPOCHS = 192, 16, 4
+torch.manual_seed(0)
+numpy.random.seed(0)
 
 
 def make_model():
