@@ -20,8 +20,9 @@ def read(name: str) -> str:
 VERSION = tomllib.loads(read("pyproject.toml"))["project"]["version"]
 
 
-def test_the_changelog_begins_with_this_version() -> None:
-    assert re.findall(r"^## (\S+)", read("CHANGELOG.md"), re.M)[0] == VERSION
+def test_the_changelog_begins_with_this_version_and_has_one_section_for_each() -> None:
+    versions = re.findall(r"^## (\S+)", read("CHANGELOG.md"), re.M)
+    assert versions[0] == VERSION and len(set(versions)) == len(versions)
 
 
 def test_the_compatibility_page_has_the_formats_of_this_version() -> None:
