@@ -30,6 +30,7 @@ nav:
       - details/whether-you-get-the-same-model.md
       - details/when-machines-fail.md
       - details/limits.md
+      - details/divided-epochs.md
       - details/joined-programs.md
   - Scripts that call Stretto:
       - how-to/write-a-script.md

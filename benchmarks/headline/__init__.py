@@ -1,1 +1,1 @@
-"""Whole trainings on slow networks, beside one machine, DDP and torchft."""
+"""Whole trainings on slow networks, beside one machine and DDP."""

@@ -25,8 +25,7 @@ from msgspec import Struct
 from benchmarks import pages
 from benchmarks.finished_runs import FinishedRuns
 from benchmarks.headline import train_paced
-from benchmarks.headline.settings import ALONE, DDP, GIGABIT, JOINED, LINKS, SLOW
-from benchmarks.headline.trainings import find_exchange
+from benchmarks.headline.settings import ALONE, DDP, GIGABIT, JOINED, LINKS, SLOW, find_exchange
 from benchmarks.rounds import hosts
 from stretto.errors import ScriptFailed
 from stretto.experiments.benchmarks.tables import Section, machine

@@ -45,13 +45,13 @@ class Recipe(NamedTuple):
 
 
 RECIPES: Final = {
-    "small": Recipe("0.1 M weights", 100_000, 8, 128, (5, 10, 20)),
+    "small": Recipe("A toy of 0.1 M weights", 100_000, 8, 128, (5, 10, 20)),
     "resnet18": Recipe("ResNet-18 on a T4", 11_200_000, 62, 128, (43, 60, 103)),
     "resnet50": Recipe("ResNet-50 on an RTX 3090", 25_600_000, 161, 128, (48, 90, 167)),
-    "yolo": Recipe("YOLO nano on an RTX 4090, four batches", 2_600_000, 184, 16, (22, 44, 88), accumulation=4),
+    "yolo": Recipe("YOLO nano on an RTX 4090, accumulates 4", 2_600_000, 184, 16, (22, 44, 88), accumulation=4),
     "bert": Recipe("BERT-base on an A40", 109_000_000, 199, 32, (85, 167, 329)),
-    "gpt": Recipe("GPT of 64 M on an RTX 3090, eight batches", 64_000_000, 90, 32, (28, 55, 110), accumulation=8),
-    "lora": Recipe("LoRA `Trainer` of 1 B on an RTX 4090, two batches", 11_300_000, 224, 2, (175, 175, 350), 2, True),
+    "gpt": Recipe("GPT of 64 M on an RTX 3090, accumulates 8", 64_000_000, 90, 32, (28, 55, 110), accumulation=8),
+    "lora": Recipe("LoRA `Trainer` of 1 B on an RTX 4090, accumulates 2", 11_300_000, 224, 2, (175, 175, 350), 2, True),
 }
 
 

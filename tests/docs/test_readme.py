@@ -11,8 +11,7 @@ import pytest
 
 from benchmarks.finished_runs import FinishedRuns
 from benchmarks.headline import gpu_pace, train_paced
-from benchmarks.headline.settings import ALONE, DDP, JOINED, SLOW, TORCHFT
-from benchmarks.headline.trainings import Result, Training
+from benchmarks.headline.settings import ALONE, DDP, GIGABIT, JOINED
 from stretto.launch.local import run_agents
 
 README = Path(__file__).parents[2] / "README.md"
@@ -57,39 +56,6 @@ def test_each_figure_is_in_the_section_of_the_benchmarks_that_it_links_to() -> N
         assert numbers(claim) <= measured[anchor], claim
 
 
-def headline_rows() -> dict[str, list[Result | None]]:
-    """Return the results of each row, beginning with the script alone. Of several tries, the best loss counts."""
-    trainings = FinishedRuns(README.parent / "benchmarks/headline/results/compare.jsonl", Training).all
-
-    def best(title: str, system: str) -> Result | None:
-        tries = [one.result for one in trainings if (one.setting.title, one.setting.system) == (title, system)]
-        return min(tries, key=lambda result: result.loss, default=None)
-
-    titles = {one.setting.title for one in trainings if one.setting.machines > 1}
-    return {title: [best("1 host", ALONE), *(best(title, one) for one in (JOINED, DDP, TORCHFT))] for title in titles}
-
-
-def test_the_benchmarks_have_the_measured_times_and_losses() -> None:
-    text = (README.parent / "docs/benchmarks.md").read_text(encoding="utf-8")
-    rows = headline_rows()
-    assert len(rows) == 5
-    for title, row in rows.items():
-        cells = (f"{result.seconds:.0f} s, {result.loss:.3f}" if result else "not run" for result in row)
-        assert f"| {title} | {' | '.join(cells)} |" in text
-
-
-def test_the_speedups_of_shared_steps_are_the_measured_ones_and_near_their_forecasts() -> None:
-    text = (README.parent / "docs/benchmarks.md").read_text(encoding="utf-8")
-    trainings = FinishedRuns(README.parent / "benchmarks/headline/results/shared-steps.jsonl", Training).all
-    alone = {one.setting.task: one.result.seconds for one in trainings if one.setting.system == ALONE}
-    joined = [(one.result, alone[one.setting.task]) for one in trainings if one.setting.system == JOINED]
-    assert len(joined) == 10
-    for result, seconds in joined:
-        speedup = seconds / result.seconds
-        assert f"| {speedup:.2f} ({result.forecast:.2f}, {result.estimate}) |" in text
-        assert [result.forecast, result.estimate] == pytest.approx([speedup] * 2, rel=0.15)
-
-
 def test_the_times_of_short_steps_are_the_measured_ones() -> None:
     text = (README.parent / "docs/benchmarks.md").read_text(encoding="utf-8")
     paces = FinishedRuns(README.parent / "benchmarks/headline/results/gpu-pace.jsonl", gpu_pace.Pace).all
@@ -106,23 +72,23 @@ def test_the_times_of_short_steps_are_the_measured_ones() -> None:
         assert f"| {recipe.title} | {show(name, ALONE, gpu_pace.ONE_HOST)} | {' | '.join(pairs)} |" in text
 
 
-def test_the_speedups_follow_from_the_measurements() -> None:
-    trainings = FinishedRuns(README.parent / "benchmarks/headline/results/beside-ddp.jsonl", Training).all
-    seconds = {(bool(x.setting.task.work), x.setting.system, x.setting.link): x.result.seconds for x in trainings}
-    shown = re.findall(r"^\| (Plain loop|`Trainer`), (.*?) \| (\S+). \| (\S+). \|$", README.read_text("utf-8"), re.M)
-    assert len(shown) == 4
-    for name, link, *cells in shown:
-        is_plain = name == "Plain loop"
-        alone = seconds[is_plain, ALONE, SLOW]
-        assert cells == [f"{alone / seconds[is_plain, system, link]:.1f}" for system in (JOINED, DDP)]
+def test_the_speedups_and_the_models_follow_from_the_measurements() -> None:
+    paces = FinishedRuns(README.parent / "benchmarks/headline/results/gpu-pace.jsonl", gpu_pace.Pace).all
+    rows = re.findall(r"^\| (.*?) \| ([\d.]+). \| ([\d.]+). \| .* \| (.*) \|$", README.read_text("utf-8"), re.M)
+    expected = set()
+    for name, recipe in train_paced.RECIPES.items():
+        [alone], [joined], [ddp] = (gpu_pace.select(paces, name, system, GIGABIT) for system in (ALONE, JOINED, DDP))
+        model = "another" if "local" in joined.exchange else "nearly the same" if "bits" in joined.exchange else "same"
+        expected.add((recipe.title, *(f"{alone.milliseconds / x.milliseconds:.2f}" for x in (joined, ddp)), model))
+    assert set(rows) == expected
 
 
 def test_the_counts_of_public_programs_are_those_of_their_page() -> None:
     page = (README.parent / "docs/details/joined-programs.md").read_text(encoding="utf-8")
-    counts = [page.count(f"| {result}") for result in ("works |", "runs", "is refused")]
+    kinds = "steps", "one machine", "epochs|nothing", "refused"
+    counts = [len(re.findall(rf"` \S+ \| ({kind})\b", page)) for kind in kinds]
     (line,) = re.findall(r".*public programs.*", README.read_text(encoding="utf-8"))
-    sharing = len(re.findall(r"\| steps \| \d", page))
-    assert list(map(int, re.findall(r"\d+", line))) == [sum(counts), *counts, sharing]
+    assert list(map(int, re.findall(r"\d+", line))) == [sum(counts), *counts] and "**fails**" not in page
 
 
 def test_the_translation_has_the_same_code_links_and_numbers() -> None:

@@ -18,11 +18,7 @@ PROGRAMS = sorted(
     for path in (ROOT / "benchmarks").rglob("*.py")
     if path.stem != "__main__" and "pages.run(main)" in path.read_text(encoding="utf-8")
 )
-OPTIONAL_PACKAGES = {
-    "benchmarks.monitoring.costs": "playwright",
-    "benchmarks.headline.compare": "peft",
-    "benchmarks.headline.beside_ddp": "peft",
-}
+OPTIONAL_PACKAGES = {"benchmarks.monitoring.costs": "playwright"}
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
