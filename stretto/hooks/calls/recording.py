@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import count
 from threading import get_ident
 from typing import Any, Final
@@ -33,12 +33,16 @@ _READS: Final = frozenset({"item", "__float__", "__int__", "tolist", "numpy", "_
 class Recording(TorchFunctionMode):
     """The calls of this thread, from its creation until :meth:`close`. It keeps none of their results alive.
 
+    Args:
+        loads_next: returns whether a loader runs after a backward pass. It may make calls for each sample.
+
     Attributes:
         is_paused: whether the calls are those of a backward pass, an optimizer or Stretto.
     """
 
-    def __init__(self, batch: Sequence[Any]) -> None:
+    def __init__(self, batch: Sequence[Any], loads_next: Callable[[], bool] = lambda: False) -> None:
         super().__init__()
+        self._loads_next = loads_next
         self._shapes = [tuple(x.shape) if isinstance(x, Tensor) and not x.is_nested else () for x in batch]
         self._lists = [(x, x[:], Variable(number)) for number, x in enumerate(batch) if not isinstance(x, Tensor)]
         self._evaluations = 0
@@ -56,7 +60,8 @@ class Recording(TorchFunctionMode):
 
     @property
     def _is_listening(self) -> bool:
-        return self._thread == get_ident() and not self.is_paused and len(self._statements) < _MOST_STATEMENTS
+        is_of_loop = self._thread == get_ident() and not (self.is_paused or self._loads_next())
+        return is_of_loop and len(self._statements) < _MOST_STATEMENTS
 
     def _on_module(self, proceed: Function, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         if self._is_closed:

@@ -95,7 +95,7 @@ class LoopTest:
                 with suppress(Exception):  # (a container of the script may refuse to be copied)
                     kept = map_leaves(lambda x: x.to("cpu", copy=True) if isinstance(x, Tensor) else x, content)
                     self._batch = _WholeBatch(current, kept, samples, list_devices(inputs))
-        self._recording = Recording(inputs)
+        self._recording = Recording(inputs, lambda: self._filling.is_loading and self._batches in self._steps)
         self._batches += 1
         self._updates = 0
 
