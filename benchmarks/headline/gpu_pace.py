@@ -152,7 +152,16 @@ def _forecast(recipe: str) -> dict[str, float]:
     """Return the speedup of two machines, by place."""
     script = [sys.executable, train_paced.__file__, recipe, str(train_paced.PLANNED_STEPS)]
     with TemporaryDirectory() as folder:
-        command = [sys.executable, "-m", "stretto", "plan", "--json=-", "--", *script]
+        command = [
+            sys.executable,
+            "-m",
+            "stretto",
+            "plan",
+            "--json=-",
+            f"--steps={train_paced.PLANNED_STEPS}",
+            "--",
+            *script,
+        ]
         text = subprocess.check_output(command, cwd=folder, env=os.environ | {"OMP_NUM_THREADS": "1"})
     speedups = {row["network"]: row["speedup"] for row in json.loads(text)["forecasts"] if row["machines"] == 2}
     return {place: speedups[network] for place, network in _NETWORKS.items()}

@@ -27,6 +27,7 @@ def nodes_of(*packages: str) -> Iterator[tuple[str, ast.AST]]:
             yield str(path.relative_to(PACKAGE)), node
 
 
+@pytest.mark.slow
 def test_only_the_position_changes_the_place_in_the_data() -> None:
     writers = set()
     for name, node in nodes_of("agent", "training", "rl", "integrations"):
@@ -42,6 +43,7 @@ def test_the_position_is_read_only(name: str) -> None:
         setattr(Position(agent.members, 1, alone=True), name, 0)
 
 
+@pytest.mark.slow
 def test_no_other_package_uses_a_private_part_of_an_agent() -> None:
     with Agent() as agent:
         private = {name for name in dir(agent) if name.startswith("_") and not name.startswith("__")}

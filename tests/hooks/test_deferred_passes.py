@@ -108,6 +108,7 @@ def test_a_rehearsal_leaves_the_statistics_of_batch_norm(loop):
 
 
 @pytest.mark.parametrize("method", ["__call__", "update"])
+@pytest.mark.slow
 def test_a_metric_neither_prevents_a_takeover_nor_counts_it(loop, method):
     metric = pytest.importorskip("torchmetrics").Accuracy("multiclass", num_classes=3)
 
