@@ -183,7 +183,8 @@ def measure(trial: Trial) -> Pace:
     milliseconds, idle, loop_seconds = map(float, found[-1])
     exchange = "exact" if "It matches" in output else find_exchange(output)
     if alone := re.search(r"from step (\d+) on, machine .* trains alone", output):
-        exchange = f"{ONE_MACHINE} from step {alone[1]}"
+        earlier = "" if exchange == "exact" else f"{exchange}, then "
+        exchange = f"{earlier}{ONE_MACHINE} from step {alone[1]}"
     printed = re.search(r"about ([\d.]+) times as fast", output)
     forecast = _forecast(trial.recipe)[trial.place] if trial.system == JOINED else 0.0
     return Pace(
