@@ -268,8 +268,8 @@ def test_the_longest_history_leads_and_a_restarted_script_gets_it():
             "kill",
             "but the final model lacks",
         ),
-        ("divisions.shared_steps._count_lead", lambda _: 0, local(2, PLAIN, 40), "add", "twice"),
-        ("divisions.shared_steps.SharedSteps._assign", lambda _, state, *__: state.sharing, local(2), "leave", "cost"),
+        ("divisions.assigning.Assigner._count_lead", lambda *_: 0, local(2, PLAIN, 40), "add", "twice"),
+        ("divisions.assigning.Assigner.assign", lambda self, *_: self.state.sharing, local(2), "leave", "cost"),
     ],
 )
 def test_a_planted_fault_is_found(monkeypatch, target, planted, training, kind, finding):
