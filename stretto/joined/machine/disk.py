@@ -469,7 +469,10 @@ class ThisDisk(Disk):
         are_offered = self._launch.output or (self._kept_as and self._model.skipped_rounds)
         if are_offered and not (is_saved or is_spare) and (last := reach(holders[0], state)) > state.global_step:
             say = self._say if self._trainer is None else report
-            say(f"the final weights are those after step {state.global_step:,} of {last:,}, the last shared ones")
+            say(
+                f"the copy that Stretto keeps for stretto weights is from step {state.global_step:,} of {last:,}. "
+                "Files that the script has saved are not affected"
+            )
         if self._launch.bucket:
             self._say(Detail(f"any backup of this run stays in {redact(self._launch.bucket)} until you delete it"))
         return is_saved and self._launch.gpus is None and not self._launch.is_invited
