@@ -94,7 +94,10 @@ def test_a_restarted_script_catches_up_and_ends_with_the_final_model(share, loop
     expected, ended = alone(loop, epochs=12), share(loop, *options, epochs=12, dies_at=45)
     assert ended.code == 0 and "machine 1 has caught up" in ended.said and ended.has_one_model()
     assert ended.saved(1)["steps"] == expected["steps"] and "same place" not in ended.said
-    assert ("missed about" in ended.said and SAME_MODEL not in ended.said) or loop == "trainer"
+    if SAME_MODEL in ended.said:  # The survivor has computed the lost part of the step.
+        assert_same_training(ended.saved(0), expected)
+    else:
+        assert "missed about" in ended.said or loop == "trainer"
 
 
 def test_with_local_steps_each_batch_is_computed_once_and_checkpoints_have_the_shared_weights(share):
