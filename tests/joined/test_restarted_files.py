@@ -14,7 +14,7 @@ from test_joined_runs import join as join
 
 from stretto.hooks.files.undo_log import ARCHIVE
 from stretto.hooks.install import install
-from stretto.joined.files.output_files import look_at_all
+from stretto.joined.files.output_files import describe_archive, look_at_all
 from stretto.joined.launch import Launch
 from stretto.joined.machine.earlier_files import close_undo_log, open_undo_log
 from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder
@@ -158,6 +158,14 @@ def test_originals_that_a_power_cut_has_left_come_into_the_output_folder(tmp_pat
     assert look.tail == b"the best", "a backup has it while the script runs"
     close_undo_log(log)
     assert (best.parent / os.fsdecode(look.name)).read_text() == "the best"
+
+
+def test_the_user_is_not_asked_to_compare_an_empty_file(tmp_path):
+    (archive := tmp_path / ".before-restart" / "20270101-120000").mkdir(parents=True)
+    (archive / "log.csv").touch()
+    assert not describe_archive(tmp_path)
+    (archive / "best.pt").write_text("the best")
+    assert "or an earlier one: 'best.pt'. " in describe_archive(tmp_path)
 
 
 if __name__ == "__main__":

@@ -173,12 +173,14 @@ def describe_replaced(folder: Path) -> str:
 
 def describe_archive(folder: Path) -> str:
     """Return a warning about the files that restarted scripts have replaced in an output folder; empty if none."""
-    kept = (name for name in list_files(folder / ARCHIVE) if DISCARDED not in Path(os.fsdecode(name)).parts)
+    filled = (name for name, stamp in list_files(folder / ARCHIVE).items() if stamp.size)
+    kept = (name for name in filled if DISCARDED not in Path(os.fsdecode(name)).parts)
     if not (names := set(map(os.path.basename, kept))):
         return ""
     return (
-        "a restarted script has replaced or lacked files, and may have forgotten its best loss. Compare the result "
-        f"with the other versions in {folder / ARCHIVE}: {name_some(names)}"
+        f"{folder / ARCHIVE} has other versions of files, from a restart in this run or an earlier one: "
+        f"{name_some(names)}. A restarted script may have forgotten its best loss, so compare them with the result. "
+        "Then delete that folder"
     )
 
 
