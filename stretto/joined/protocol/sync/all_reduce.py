@@ -50,7 +50,8 @@ class AllReduce:
     def amend(self, before: RunState, plan: Plan, statuses: Sequence[Status], slots: Iterable[Slot]) -> Plan:
         """Each round is full. It compares the weights, and takes the uncompressed mean of those that differ."""
         plan = plan.after(*_find_deviations(plan))
-        if not plan.has_whole_steps and any(one.report.data.slices_unknown_loss for one in plan.participants):
+        contributors = (one for one in plan.participants if one.machine in plan.weights)
+        if not plan.has_whole_steps and any(one.report.data.slices_unknown_loss for one in contributors):
             plan = plan.after(events.UnknownLossSliced())
         if any(one.report.hides_gradients for one in plan.participants):
             plan = plan.after(events.ObstacleFound(because(Cause.HIDDEN_GRADIENTS)))
