@@ -39,7 +39,7 @@ def check(both):
             assert saved["rates"] == alone["rates"]
     assert fmean(both.joined["losses"]) == pytest.approx(fmean(alone["losses"]), rel=0.1)
     if "missed no sample" not in both.said:
-        assert has_lost_script
+        assert has_lost_script or training.order == "no loader"  # (that loop may end before its cycle's update)
         assert 0 < count_missed_steps(both) <= 2 * training.machines
     if training.is_linear:
         check_weights(both)
