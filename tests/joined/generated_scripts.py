@@ -422,6 +422,12 @@ def add_scaler(accelerator):
         accelerator.autocast_handler = sys.modules["accelerate"].AutocastKwargs(enabled=False)
 
 
+def find_loss(outputs, batch):
+    if T.is_sliced and T.loss.startswith("sum"):  # A model that returns a sum gets no slices.
+        return LOSSES[T.loss](outputs["logits"], batch["labels"])
+    return outputs["loss"]
+
+
 def evaluate_and_save(model):
     if T.evaluates:
         with torch.no_grad():
@@ -444,9 +450,7 @@ def plain(model):
         for number, batch in enumerate(loader, 1 + epoch * length * spans_epochs):
             with torch.autocast("cpu", enabled=T.precision == "bfloat16"):
                 outputs = model(**batch)
-                loss = outputs["loss"] / T.accumulate
-                if T.is_sliced and T.loss.startswith("sum"):  # A model that returns a sum gets no slices.
-                    loss = LOSSES[T.loss](outputs["logits"], batch["labels"]) / T.accumulate
+                loss = find_loss(outputs, batch) / T.accumulate
                 if T.habit == "has own loss":
                     loss += 0.1 * outputs["logits"].mean(0).square().mean()
             if T.habit == "prints first":
@@ -485,11 +489,13 @@ def accelerate(model):
         for number, batch in enumerate(loader):
             with accelerator.accumulate(model):
                 with torch.autocast("cpu", enabled=T.precision == "bfloat16"):
-                    loss = model(**batch)["loss"]
+                    loss = find_loss(model(**batch), batch)
                 if T.twist == "saves in backward" and IS_VICTIM and steps == 4 and accelerator.sync_gradients:
                     loss.register_hook(lambda _: accelerator.save_model(model, "rescued"))
                 if not (T.twist == "skips" and steps and batch["input_ids"][0, 0] < 3):
+                    FATE.is_in_backward = True
                     accelerator.backward(loss)
+                    FATE.is_in_backward = False
                 read_loss(loss)
                 if (accelerator.sync_gradients and T.optimizers == 1) or T.twist == "clips early":
                     accelerator.clip_grad_norm_(model.parameters(), T.max_norm)
