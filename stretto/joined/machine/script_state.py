@@ -92,7 +92,9 @@ class ScriptState:
         script.pop_adopted()  # (its framework's history stays its own)
         if self._checkpoints is not None:
             here = replace(past, own=replace(past.own, roots=_roots_of(script.history)))
-            self._checkpoints.catch_up(here, self._former_roots)
+            # A machine resumes with its own files, also if the run's history is from another machine's save.
+            is_own = all(file.machine == script.machine for file in past.own.files)
+            self._checkpoints.catch_up(here, past.own.roots if is_own else self._former_roots)
 
     def history_with_past(self, last_round: int) -> TrainingHistory | None:
         """Return the history to save. What the callbacks of a script note while it repeats its shard is wrong."""
