@@ -48,11 +48,19 @@ def test_a_script_that_lags_is_ended_when_the_others_have_finished():
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize(("machines", "seeds"), [((2, 5), 500), ((6, 16), 20), ((64, 64), 1)])
+@pytest.mark.parametrize(
+    ("machines", "seeds"),
+    [
+        *(((2, 5), range(first, first + 100)) for first in range(0, 500, 100)),
+        ((6, 16), range(20)),
+        ((64, 64), range(1)),
+    ],
+    ids=str,
+)
 @pytest.mark.parametrize("subject", [JOINED, SHARED_STEPS])
 def test_more_storms_violate_no_guarantee(subject, machines, seeds):
-    tally = run_seeds(range(seeds), subject, SimulationOptions("storm", *machines))
-    assert not tally.breaks and tally.outcomes["ended"] > seeds / 2
+    tally = run_seeds(seeds, subject, SimulationOptions("storm", *machines))
+    assert not tally.breaks and tally.outcomes["ended"] > len(seeds) / 2
 
 
 @pytest.mark.proof
