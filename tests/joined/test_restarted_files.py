@@ -131,7 +131,7 @@ def test_a_file_that_it_replaces_afterward_without_its_past_is_kept_and_named(re
     for path in Path().glob("out-0/best.*"):
         kept = {copy.read_bytes() for copy in Path("out-0", ARCHIVE).glob(f"*/{path.name}")}
         assert kept == {before[path]} and path.read_bytes() != before[path]
-    assert ended.code == 0 and f"{ARCHIVE}: 'best.pkl', 'best.pt'," in ended.said
+    assert ended.code == 0 and "an earlier one: 'best.pkl', 'best.pt'," in ended.said
 
 
 @DIVISIONS
