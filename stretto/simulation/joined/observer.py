@@ -92,6 +92,11 @@ class Observer:
             )
         self._check_turns(own)
 
+    def has_met_only_newcomers(self, name: str) -> bool:
+        """Return whether no machine of this one's latest gather has made a round since it got the state of the run."""
+        rounds = ({x.state.round for x in self._by_machine[other]} - {0} for other in self.last_met[name])
+        return all(len(seen) <= 1 for seen in rounds)
+
     def _check_turns(self, snapshot: Snapshot) -> None:
         """The scripts that wait for the all-reduce of a cycle have equal weights."""
         by_step: dict[int, NDArray[np.float32]] = {}

@@ -13,6 +13,7 @@ from stretto.cli.simulate import simulate
 from stretto.simulation import Fault, InvariantError, SimulationOptions, run_seeds
 from stretto.simulation.faults import JOINED_SECONDS, draw_joined_faults
 from stretto.simulation.joined.cluster import JoinedCluster
+from stretto.simulation.joined.disk import ToyDisk
 from stretto.simulation.joined.training import draw_shared_training, draw_training
 from stretto.simulation.search import JOINED, SHARED_STEPS, draw_run
 from stretto.training.local.pseudo_gradients import PseudoGradients
@@ -37,6 +38,17 @@ def test_rare_storms_violate_no_guarantee(seed):
 
 def test_a_sum_that_is_rounded_twice_is_not_taken_for_a_wrong_factor():
     assert not run_seeds([83], SHARED_STEPS, SimulationOptions("storm", 2, 5)).breaks
+
+
+def test_a_run_ends_if_its_trainer_is_lost_before_a_new_spare_has_a_copy():
+    tally = run_seeds([710], SHARED_STEPS, SimulationOptions("storm", 1, 5))
+    assert not tally.breaks and tally.outcomes == {"sender lost": 1}
+
+
+def test_a_spare_that_loses_its_copy_is_found(monkeypatch):
+    monkeypatch.setattr(ToyDisk, "find_last_copy", lambda _: None)
+    [found] = run_seeds([710], SHARED_STEPS, SimulationOptions("storm", 1, 5)).breaks
+    assert "no machine has a copy" in str(found)
 
 
 def test_a_script_that_lags_is_ended_when_the_others_have_finished():
