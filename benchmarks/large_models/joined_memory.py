@@ -14,6 +14,7 @@ import re
 import subprocess
 import sys
 import time
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -59,8 +60,8 @@ STRATEGIES: Final = {"4 bits": "allreduce(codec=scaled_int4)", "exact": "allredu
 _SAMPLE_SECONDS: Final = 0.05
 
 
-def _count_bytes(root: psutil.Process) -> int:
-    """Return the memory of a process and its descendants. Each shared file counts once, also where it is unmapped."""
+def _find_memory(root: psutil.Process) -> tuple[int, dict[int, int]]:
+    """Return the private bytes of a process and its descendants, and the size of each shared file by its inode."""
     private = 0
     shared: dict[int, int] = {}
     for process in (root, *root.children(recursive=True)):
@@ -70,7 +71,15 @@ def _count_bytes(root: psutil.Process) -> int:
             for file in Path(f"/proc/{process.pid}/fd").iterdir():
                 if os.readlink(file).startswith("/memfd:"):
                     shared[file.stat().st_ino] = 512 * file.stat().st_blocks
-    return private + sum(shared.values())
+    return private, shared
+
+
+def _count_bytes(roots: Sequence[psutil.Process]) -> int:
+    """Return the memory of the largest process tree. Local copies open each other's files, so they split those."""
+    found = [_find_memory(root) for root in roots]
+    holders = Counter(inode for _, shared in found for inode in shared)
+    totals = (private + sum(size // holders[inode] for inode, size in shared.items()) for private, shared in found)
+    return max(totals, default=0)
 
 
 def _watch(command: Sequence[str], *, is_joined: bool) -> list[int]:
@@ -85,7 +94,7 @@ def _watch(command: Sequence[str], *, is_joined: bool) -> list[int]:
             running = psutil.Popen(command, cwd=folder, env=environ, stdout=log, stderr=subprocess.STDOUT)
         while running.poll() is None:
             with suppress(psutil.NoSuchProcess):
-                samples.append(max(map(_count_bytes, running.children() if is_joined else [running]), default=0))
+                samples.append(_count_bytes(running.children() if is_joined else [running]))
             time.sleep(_SAMPLE_SECONDS)
         said = Path(folder, "log").read_text()
         has_saved = any(Path(folder).rglob("*.safetensors"))
