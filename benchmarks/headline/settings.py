@@ -16,6 +16,11 @@ LINKS: Final = {
 }
 
 
+def slow_down_gigabit(factor: int) -> dict[str, str]:
+    """Return that link in slow motion."""
+    return LINKS[GIGABIT] | {"rate": f"{1000 // factor}mbit", "delay": f"{2 * factor}ms"}
+
+
 def find_exchange(output: str) -> str:
     reduced = r"(?<=all-reduced their )exact|\d bits in \d+"
     local = r"(?<=made )local steps(?: after step \d+)?|\d+ of the steps were local"

@@ -22,7 +22,7 @@ from msgspec import Struct
 from benchmarks import pages
 from benchmarks.finished_runs import FinishedRuns
 from benchmarks.headline import train_paced
-from benchmarks.headline.settings import GIGABIT, LINKS, SLOW, find_exchange
+from benchmarks.headline.settings import GIGABIT, LINKS, SLOW, find_exchange, slow_down_gigabit
 from benchmarks.rounds import hosts
 from stretto.errors import ScriptFailed
 from stretto.experiments.benchmarks.tables import Section, machine
@@ -30,7 +30,7 @@ from stretto.lab import Laboratory
 
 SLOW_MOTION: Final = "1 Gbit/s, in slow motion"
 _FACTOR: Final = 8
-_LINKS: Final = LINKS | {SLOW_MOTION: LINKS[GIGABIT] | {"rate": f"{1000 // _FACTOR}mbit", "delay": f"{2 * _FACTOR}ms"}}
+_LINKS: Final = LINKS | {SLOW_MOTION: slow_down_gigabit(_FACTOR)}
 _CYCLES: Final = {GIGABIT: 96, SLOW_MOTION: 20, SLOW: 192}
 _STEPS_ALONE: Final = 8
 _PATIENCE_SECONDS: Final = 600
