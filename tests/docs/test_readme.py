@@ -10,7 +10,7 @@ from statistics import median
 import pytest
 
 from benchmarks.finished_runs import FinishedRuns
-from benchmarks.headline import gpu_pace, train_paced
+from benchmarks.headline import four_hosts, gpu_pace, train_paced
 from benchmarks.headline.settings import ALONE, DDP, GIGABIT, JOINED
 from stretto.launch.local import run_agents
 
@@ -81,6 +81,22 @@ def test_the_speedups_and_the_models_follow_from_the_measurements() -> None:
         model = "another" if "local" in joined.exchange else "nearly the same" if "bits" in joined.exchange else "same"
         expected.add((recipe.title, *(f"{alone.milliseconds / x.milliseconds:.2f}" for x in (joined, ddp)), model))
     assert set(rows) == expected
+
+
+def test_the_speedups_and_the_models_on_four_hosts_are_the_measured_ones() -> None:
+    text = (README.parent / "docs/benchmarks.md").read_text(encoding="utf-8")
+    section = text.partition("## The default on four hosts")[2].partition("\n## ")[0]
+    models = {
+        "not that of one machine": "another",
+        "gradients were rounded": "nearly the same",
+        "matches single-machine training": "same",
+    }
+    recipes = train_paced.RECIPES | train_paced.VARIANTS
+    outcomes = FinishedRuns(README.parent / "benchmarks/headline/results/four-hosts.jsonl", four_hosts.Outcome).all
+    assert re.findall(r"^\| (.*?) \| .* \| ([\d.]+) \| (.*) \|$", section, re.M) == [
+        (recipes[one.training].title, f"{one.milliseconds_alone / one.milliseconds:.1f}", models[one.model])
+        for one in outcomes
+    ]
 
 
 def test_the_counts_of_public_programs_are_those_of_their_page() -> None:
