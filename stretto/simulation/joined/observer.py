@@ -94,8 +94,9 @@ class Observer:
 
     def has_met_only_newcomers(self, name: str) -> bool:
         """Return whether no machine of this one's latest gather has made a round since it got the state of the run."""
-        rounds = ({x.state.round for x in self._by_machine[other]} - {0} for other in self.last_met[name])
-        return all(len(seen) <= 1 for seen in rounds)
+        empty = RunState()
+        histories = (self._by_machine[other] for other in self.last_met[name])
+        return all(len({x.state.round for x in history if x.state != empty}) <= 1 for history in histories)
 
     def _check_turns(self, snapshot: Snapshot) -> None:
         """The scripts that wait for the all-reduce of a cycle have equal weights."""
