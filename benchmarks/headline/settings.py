@@ -17,7 +17,7 @@ LINKS: Final = {
 
 
 def slow_down_gigabit(factor: int) -> dict[str, str]:
-    """Return that link in slow motion."""
+    """Return the link of 1 Gbit/s, with its rate divided and its delay multiplied by ``factor``."""
     return LINKS[GIGABIT] | {"rate": f"{1000 // factor}mbit", "delay": f"{2 * factor}ms"}
 
 
