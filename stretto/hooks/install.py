@@ -9,6 +9,7 @@ from __future__ import annotations
 import atexit
 import os
 from dataclasses import replace
+from itertools import count
 
 import torch
 import torch.distributed as dist
@@ -18,9 +19,11 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from . import frameworks
 from .accumulation.loop import AccumulatingLoop
+from .data.random_streams import seed_process
 from .data.rank_data import RankData
 from .encoding import decode, encode
 from .files.guard import guard_for
+from .files.processes import CommandProcess, process_for
 from .frameworks.foreign_optimizers import is_foreign
 from .intercept import points
 from .intercept.dispatch import set_unused
@@ -28,9 +31,11 @@ from .intercept.store_port import replace_store_ports
 from .intercept.transparency import hide_hooks
 from .loss.check import LossCheck
 from .loss.plain_loop import PlainLoop
+from .messages.leader import Briefing
 from .past.last_checkpoint import LastCheckpoint
 from .past.loop import LoopPast
 from .restarted_files import guard_files
+from .resuming.resumption import Resumption
 from .script.model.modules import Modules
 from .script.optimizers.plateaus import PlateauMetrics
 from .script.optimizers.schedules import Schedules
@@ -39,6 +44,7 @@ from .settings import VARIABLE, Settings
 from .shared.features import Feature
 from .shared.generator_states import USED_DEVICES
 from .shared.launcher_pipe import warn_for_all
+from .shared.seeds import derive_seed
 from .shared.torch_internals import has_process_group
 from .takeover.whole_batch import WholeBatch
 from .turns.loop import TurnLoop
@@ -47,11 +53,17 @@ from .turns.loop import TurnLoop
 def install() -> None:
     """Follow the optimizers, the modules and the data loaders of this process."""
     settings: Settings = decode(os.environ[VARIABLE])
+    process = None if settings.resume is None else process_for(settings.resume)
+    if process is not None and process.number:
+        settings = _for_later_process(settings, process)
+    if process is not None and process.is_finished:
+        _train_again(settings, process)
+        return
     data = RankData(settings, _say)
     data.install(parent_has_optimizer=settings.parent_has_optimizer)
     if settings.store_port:
         replace_store_ports(settings.store_port)
-    modules = Modules()
+    modules = Modules(lambda: data.controller.counter.global_step)
     schedules = Schedules(settings.options, data, _say)
     rank = Rank(settings, data, modules, schedules)
     USED_DEVICES.list_optimizers = lambda: rank.optimizers
@@ -66,7 +78,7 @@ def install() -> None:
         if not has_hooks:  # (not earlier: torch.compiler takes seconds to import, which an optimizer does anyway)
             has_hooks = True
             modules.survey_buffers()
-            os.environ[VARIABLE] = encode(replace(settings, parent_has_optimizer=True)).decode()
+            os.environ[VARIABLE] = encode(replace(decode(os.environ[VARIABLE]), parent_has_optimizer=True)).decode()
             register_optimizer_step_pre_hook(torch.compiler.disable(rank.before_step))
             register_optimizer_step_post_hook(torch.compiler.disable(rank.after_step))
 
@@ -75,13 +87,34 @@ def install() -> None:
     _follow_objects(data, modules, schedules)
     hide_hooks()
     rank.install()
-    _install_features(rank, data, modules, settings)
+    resumption = None if process is None else Resumption(rank, data, modules, process)
+    _install_features(rank, data, modules, settings, resumption)
     points.PLATEAU_STEP.set(Feature.SCHEDULES, PlateauMetrics(data.controller, rank.leader).step)
     if settings.undo_log is not None:
         guard_files(guard_for(settings.undo_log), data, lambda: rank.past)
     frameworks.install(rank, data, settings, _say)
     for point in (points.CLIP_VALUE, points.SCALER_UPDATE, points.EVAL, points.STATE_DICT, points.SAVE, points.LOAD):
         point.patch()  # A script may keep a reference before these have a handler.
+
+
+def _for_later_process(settings: Settings, process: CommandProcess) -> Settings:
+    """Without a seed of their own, the trainings of a command draw different numbers."""
+    options = replace(settings.options, seed=derive_seed(settings.options.seed, process.number))
+    briefing = Briefing(is_alone=True, is_undivided=True) if process.is_later else settings.briefing
+    return replace(settings, options=options, briefing=briefing, division="" if process.is_later else settings.division)
+
+
+def _train_again(settings: Settings, process: CommandProcess) -> None:
+    """Let this process run by itself. If it trains, the run has left that training behind."""
+
+    def on_step(*_: object) -> None:
+        if next(steps) == (0 if process.is_known else 1):  # (a single step makes no round)
+            process.note_training()
+            _say(f"training {process.number + 1} of this command runs again, because {process.obstacle}")
+
+    seed_process(settings.options.seed)
+    steps = count()
+    register_optimizer_step_post_hook(on_step)
 
 
 def _follow_objects(data: RankData, modules: Modules, schedules: Schedules) -> None:
@@ -98,7 +131,9 @@ def _follow_objects(data: RankData, modules: Modules, schedules: Schedules) -> N
     points.NEW_SCHEDULER.set(Feature.SCHEDULES, schedules.add)
 
 
-def _install_features(rank: Rank, data: RankData, modules: Modules, settings: Settings) -> None:
+def _install_features(
+    rank: Rank, data: RankData, modules: Modules, settings: Settings, resumption: Resumption | None
+) -> None:
     """Only turns import other features. All else that one needs of another is passed here."""
 
     def is_plain() -> bool:
@@ -130,8 +165,10 @@ def _install_features(rank: Rank, data: RankData, modules: Modules, settings: Se
     ).install()
     TurnLoop(rank, data, _say, is_forced=settings.options.divide == "turns").install()
     if not settings.is_dry_run:
-        LoopPast(rank, data, modules, check.paused, may_skip=lambda: not accumulation.advances_generator).install()
+        LoopPast(rank, data, modules, check.paused, lambda: not accumulation.advances_generator, resumption).install()
         LastCheckpoint(settings, data.controller).install()
+    if resumption is not None:
+        resumption.install()
 
     def choose_features() -> None:
         set_unused(() if check.is_watching else data.controller.training.unused_features)  # (a test must end first)

@@ -1,5 +1,7 @@
 """What becomes of the files that a script replaces while it catches up, and afterward.
 
+This is for a script that rejoins other machines. One that continues alone has the rule of ``files/rewind.py``.
+
 A script that fast-forwards takes the run's latest weights for those of its first epochs, and may save them as its
 best. So each of its steps puts the originals back. Once it has caught up, its files stand. But if it lacks its
 past, such as its best loss, the first change of each earlier file leaves the original in the archive.
@@ -53,7 +55,8 @@ class CatchUpFiles:
     @property
     def lacks_weights(self) -> bool:
         """Whether the script fast-forwards, so that it would save the weights of another step."""
-        return get_worker_info() is None and not self._data.controller.orders.may_save
+        is_continued = self._find_past().continues_save
+        return get_worker_info() is None and not (self._data.controller.orders.may_save or is_continued)
 
     @property
     def is_behind(self) -> bool:
@@ -67,7 +70,7 @@ class CatchUpFiles:
             self._paths.is_training = True
             self._paths.is_behind = lambda: self.is_behind
         self._follow()
-        if self._data.controller.orders.is_fast_forwarding:
+        if self._data.controller.orders.is_fast_forwarding and not self._find_past().continues_save:
             self._guard.install()  # A script that has trained so far is behind after this step.
         if self._has_originals and self.is_behind:
             self._has_originals = False

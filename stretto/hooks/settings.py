@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from .encoding import Message
-from .files.config import UndoConfig
+from .files.config import ResumeConfig, UndoConfig
 from .messages.leader import Briefing
 from .shared.tiles import EXACT
 
@@ -67,6 +67,7 @@ class Settings(Message):
         kernels: the file of Stretto's compiled loops, if it has one.
         is_dry_run: whether ``stretto plan`` only times the first steps.
         undo_log: which files the command must not replace.
+        resume: None unless this machine may train alone.
         shortcut_file, disabled_shortcuts: see :class:`~.shared.shortcut_use.Shortcuts`.
     """
 
@@ -87,5 +88,6 @@ class Settings(Message):
     kernels: str = ""
     is_dry_run: bool = False
     undo_log: UndoConfig | None = None
+    resume: ResumeConfig | None = None
     shortcut_file: str = ""
     disabled_shortcuts: tuple[str, ...] = ()

@@ -201,6 +201,7 @@ def rounds_by_steps(monkeypatch):
 def compare(join, loop, crashes, verdict="after 80 steps. It matches", **arguments):
     words = [sys.executable, __file__, loop, "alone", *(f"{name}={value!r}" for name, value in arguments.items())]
     assert forked.ForkedPopen(words).wait() == 0
+    Path("last.pt").unlink(missing_ok=True)
     ended = join(loop, machines=1, file=__file__, shows_all=False, crashes=crashes, **arguments)
     assert ended.code == 0
     torch.testing.assert_close(ended.saved(0), ended.saved("alone"), rtol=0, atol=0)
@@ -316,17 +317,14 @@ def test_a_loop_that_shuffles_by_itself_keeps_its_order(join):
     assert compare(join, "by_hand", (33, 50, 58)).count(RESTART) == 3
 
 
-@pytest.mark.parametrize("cause", ["varies", "resumes"])
-def test_an_order_that_cannot_be_repeated_is_reported(join, cause):
-    said = join("by_hand", machines=1, file=__file__, shows_all=False, crashes=(58,), **{cause: True}).said
+def test_an_order_that_cannot_be_repeated_is_reported(join):
+    said = join("by_hand", machines=1, file=__file__, shows_all=False, crashes=(58,), varies=True).said
     assert "the random order of its samples" in said and "It matches" not in said
 
 
-@pytest.mark.parametrize("step", [43, 81], ids=["training", "last evaluation"])
-def test_a_script_that_goes_on_from_its_own_checkpoint_finishes_without_a_claim(join, step):
-    ended = join("by_hand", machines=1, file=__file__, shows_all=False, crashes=(step,), resumes=True)
-    assert ended.code == 0 and "has finished after 80 steps" in ended.said
-    assert "its own checkpoint" in ended.said and "It matches" not in ended.said
+@pytest.mark.parametrize("step", [43, 58, 81])
+def test_a_restarted_script_does_not_find_its_own_checkpoint(join, step):
+    compare(join, "by_hand", (step,), resumes=True)
 
 
 def test_weights_that_a_hook_keeps_come_back_but_its_choice_is_doubted(join):
@@ -340,15 +338,14 @@ def test_weights_that_a_hook_keeps_come_back_but_its_choice_is_doubted(join):
 def test_appended_logs_have_each_line_once(join, monkeypatch, loop, package):
     pytest.importorskip(package)
     monkeypatch.setenv("LOGS", "equal")
-    said = compare(join, loop, CRASHES)
-    assert "two entries" not in said
+    compare(join, loop, CRASHES)
     assert Path("0.log").read_text() == Path("0-open.log").read_text() == Path("alone.log").read_text()
 
 
-def test_a_log_whose_repeated_lines_differ_loses_nothing_and_is_named(join, monkeypatch):
+def test_a_log_whose_repeated_lines_differ_has_each_step_once(join, monkeypatch):
     monkeypatch.setenv("LOGS", "differ")
-    assert "'0.log' may have two entries" in compare(join, "plain", (43,))
-    assert sum(line.startswith("step 41 ") for line in Path("0.log").read_text().splitlines()) == 2
+    compare(join, "plain", (43,))
+    assert [int(line.split()[1]) for line in Path("0.log").read_text().splitlines()] == [*range(1, 81)]
 
 
 if __name__ == "__main__":

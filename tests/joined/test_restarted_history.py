@@ -51,7 +51,7 @@ def test_scripts_that_all_restart_in_new_folders_get_the_checkpoints_of_the_form
     torch.save({"global_step": 4}, "out/best.ckpt")
     checkpoints = frozenset({(0, "best.ckpt"), (0, "checkpoint-4"), (0, "lost.ckpt")})
     history = TrainingHistory(training=1, global_step=9, state="{}", folders=("out",), checkpoints=checkpoints)
-    kept, adopted = ScriptState(0, None, None), []
+    kept, adopted = ScriptState(0, None, None, SimpleNamespace(is_rewound=False)), []
     kept.keep_history(SimpleNamespace(history=history, pop_adopted=lambda: None))
     restarted = SimpleNamespace(history=replace(history, folders=("new",)), adopt_history=adopted.append)
     kept.restore_history(restarted, history)

@@ -28,6 +28,7 @@ def config(*shares):
 def host(tmp_path, monkeypatch):
     """Return one of two machines. Its nvidia-smi lists four GPUs."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setenv("STRETTO_STATE", str(tmp_path))
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     monkeypatch.setattr(torch.accelerator, "device_count", lambda: 0)
     monkeypatch.setattr(speeds, "_ask", lambda *_: "".join(f"GPU {n}: A100\n" for n in range(4)))

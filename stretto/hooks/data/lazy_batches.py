@@ -152,7 +152,7 @@ class LazyIterator:
     def take_unloaded(self) -> LazyBatch:
         """Return the next batch, and leave it to the caller whether and when that is loaded."""
         request = self._ahead.popleft() if self._ahead else _Request(next(self._fetcher.sampler))
-        if type(request.indices) is list:
+        if isinstance(request.indices, list) and not isinstance(request.indices, OwnIndices):
             request.indices = OwnIndices(request.indices)
         self._number += 1
         self._judged = max(0, self._judged - 1)

@@ -38,6 +38,9 @@ _GENERATORS: Final = (
     torch.Generator,
     *((np.random.Generator, np.random.RandomState) if HAS_NUMPY else ()),
 )
+_HAS_POSITION: Final = "the data is a stream, or the loader or its dataset keeps a position of its own"
+_HAS_GENERATOR: Final = "the collator has a seed or a generator of its own"
+_HAS_STATE: Final = "its dataset has a generator or a counter of its own, or its samples were not compared"
 _WRAPPERS: Final = 3
 """How deep a collator may be wrapped."""
 
@@ -71,6 +74,8 @@ class LazyLoading:
         self._collators_count: dict[Source, bool] = {}
         self._dependences: dict[Source, str] = {}
         self._reasons: set[str] = set()
+        self.on_obstacle: Callable[[str], None] = lambda _: None
+        """Gets the reason why a script that trains alone would load all batches in a replay."""
         self.wrap: Callable[[Pass, Any], Any] = lambda _, iterator: iterator
         """Gets the iterator of each pass, and returns the one from which the script draws."""
 
@@ -86,9 +91,9 @@ class LazyLoading:
         source = self._sources.of(inner) if isinstance(inner, DataLoader) and can_defer(inner) else None
         obstacle = ""
         if source is None or source.is_stream or has_position(loader.dataset):
-            obstacle = "the data is a stream, or the loader or its dataset keeps a position of its own"
+            obstacle = _HAS_POSITION
         elif _has_generator(getattr(inner, "collate_fn", None)):
-            obstacle = "the collator has a seed or a generator of its own"
+            obstacle = _HAS_GENERATOR
         place = partial(_place, loader.device if is_prepared else None)
         return Deferral(None if obstacle else source, obstacle, place, choose, per_step, evaluates)
 
@@ -103,21 +108,25 @@ class LazyLoading:
         return Feature.MICRO_BATCHES in division.features and not division.has_whole_steps
 
     def explain(self, reason: str) -> None:
-        if reason not in self._reasons and self.leaves_out_batches:
+        if self._controller.training.is_alone:
+            self.on_obstacle(reason)
+        elif reason not in self._reasons and self.leaves_out_batches:
             self._reasons.add(reason)
             self._say(f"Each machine loads all batches, because {reason}.")
 
-    def may_leave_out(self, loader: DataLoader[Any]) -> bool:
-        """Return whether a script that catches up needs none of its batches, and gets the same later ones without."""
+    def find_obstacle(self, loader: DataLoader[Any]) -> str:
+        """Return why a replay must load its batches, to get the same later ones; empty if it need not."""
         source = self._sources.of(loader)
         if not can_defer(loader) or loader.batch_sampler is None or source.is_stream or has_position(loader.dataset):
-            return False
+            return _HAS_POSITION
         trains = source.divided or source.trains
-        if trains and not (source.follows_indices and self._controller.division.is_in_lockstep):
-            return False
-        if _has_generator(loader.collate_fn):
-            return False
-        return not self._find_dependence(source, loader)
+        if trains and not (self._is_repeatable(source) and self._controller.division.is_in_lockstep):
+            return _HAS_STATE
+        return _HAS_GENERATOR if _has_generator(loader.collate_fn) else self._find_dependence(source, loader)
+
+    def _is_repeatable(self, source: Source) -> bool:
+        """One machine needs no proof, since its replay checks the last batch."""
+        return source.follows_indices or (self._controller.training.is_alone and not source.has_state)
 
     def on_sync(self) -> None:
         for iterator in self._iterators:
@@ -155,8 +164,8 @@ class LazyLoading:
             return False
         if deferral.evaluates:
             return not deferral.is_lazy
-        if not source.follows_indices:
-            self.explain("its dataset has a generator or a counter of its own, or its samples were not compared")
+        if not self._is_repeatable(source):
+            self.explain(_HAS_STATE)
             return False
         if self._collators_count.get(source):
             self.explain("the collate_fn counts its calls")

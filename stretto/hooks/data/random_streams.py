@@ -22,6 +22,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
+from ..intercept.entropy import ENTROPY
 from ..shared.devices import accelerator_in_use
 from ..shared.generator_states import USED_DEVICES, list_generator_owners
 from ..shared.optional_numpy import HAS_NUMPY, np
@@ -152,10 +153,14 @@ class RandomStreams:
 
     @property
     def may_keep_orders(self) -> bool:
-        """Whether the steps are shared, by one rank. Only the first rank's generator can be copied to a replica."""
-        if self._training is None or not self._training.division.is_in_lockstep:
+        """Whether the steps are shared, by one rank. Only the first rank's generator can be copied to a replica.
+
+        The only machine of a run saves those of all its ranks.
+        """
+        training = self._training
+        if training is None or not training.division.is_in_lockstep:
             return False
-        return count_ranks() == 1
+        return count_ranks() == 1 or (training.is_undivided and training.machines == 1)
 
     @property
     def keeps_orders(self) -> bool:
@@ -357,9 +362,10 @@ def _set_states(python: Any, numpy: Any) -> None:
         np.random.mtrand.set_bit_generator(numpy)
 
 
-def describe_generators() -> object:
+def describe_generators() -> tuple[object, ...]:
     """Return a value that changes whenever a global generator is used."""
-    of_numpy = HAS_NUMPY and copy.deepcopy(np.random.mtrand.get_bit_generator()).random_raw()
+    common = HAS_NUMPY and copy.deepcopy(np.random.mtrand.get_bit_generator()).random_raw()
+    of_numpy = common, [repr(generator.bit_generator.state) for generator in ENTROPY.generators]
     return random.getstate(), of_numpy, [Tensor.tolist(owner.get_rng_state()) for owner in list_generator_owners()]
 
 

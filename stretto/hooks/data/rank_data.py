@@ -122,6 +122,9 @@ class RankData:
         with CommonState(self.streams, derive_seed(self._seed, self.controller.counter.current_step, number)):
             return load_batch(loader, current.order.wholes[number], collator, in_worker=in_worker)
 
+    def number_of(self, loader: DataLoader[Any]) -> int:
+        return self._sources.of(loader).number
+
     def name_training(self, loader: object) -> None:
         if isinstance(loader, DataLoader):
             self._sources.name_training(loader)

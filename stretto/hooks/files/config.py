@@ -52,3 +52,34 @@ class UndoConfig(Message):
     lists_new_files: bool = False
     started: float = 0.0
     sharing: SharingConfig | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class ResumeConfig(Message):
+    """Where a command that may train alone keeps what its next start needs.
+
+    Attributes:
+        journal: the folder of the journal of its files, on their disk. It outlasts a job.
+        attachments: the folder that is saved with the run.
+        marks: a folder that is empty at each start, and in which the command's processes count themselves.
+        output: the folder of ``--output``; empty if there is none.
+        project: the working folder of the command.
+        private: the folder of Stretto's own state, whose files do not count.
+        stdout: the inode of the command's standard output.
+        seed: that of the run.
+        started: when the command started.
+        keeps_originals: false if other copies of the command write the same paths.
+        is_only_machine: whether the run has no other, so that the command may start several trainings.
+    """
+
+    journal: str
+    attachments: str
+    marks: str
+    output: str
+    project: str
+    private: str = ""
+    stdout: int = 0
+    seed: int = 0
+    started: float = 0.0
+    keeps_originals: bool = True
+    is_only_machine: bool = True

@@ -20,6 +20,7 @@ from ..shared.errors import UsageError
 from ..shared.features import Feature
 from .config import CACHES, SYSTEM_FOLDERS, UndoConfig
 from .first_start import FirstStart
+from .processes import process_for
 from .shared_paths import share_paths
 from .undo_log import UndoLog, detach, resolve, walk_files
 
@@ -185,5 +186,7 @@ def guard_for(config: UndoConfig) -> FileGuard:
 
 def guard_from_start(settings: str) -> None:
     """Call it before the script's first line, with the encoded settings."""
+    if (resume := decode_field(settings, "resume")) is not None and process_for(resume).is_finished:
+        return
     if (config := decode_field(settings, "undo_log")) is not None:
         guard_for(config)

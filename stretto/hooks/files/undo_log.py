@@ -32,10 +32,10 @@ class UndoLog:
     def add(self, path: Path) -> None:
         """Hold this version of a file, unless an earlier one is held."""
         Path(self.config.folder).mkdir(mode=0o700, exist_ok=True)
-        _link_or_copy(path, self._originals / path.relative_to("/"))
+        link_or_copy(path, self._originals / path.relative_to("/"))
 
     def add_to_archive(self, path: Path) -> None:
-        _link_or_copy(path, self._place_in_archive(path))
+        link_or_copy(path, self._place_in_archive(path))
 
     def set_aside(self, top: Path, since: float = 0.0) -> None:
         """Move a file or a folder of a discarded start into the archive. Files from before ``since`` stay."""
@@ -157,7 +157,7 @@ def list_open_files() -> set[Path]:
     return found
 
 
-def _link_or_copy(source: Path, target: Path) -> None:
+def link_or_copy(source: Path, target: Path) -> None:
     if os.path.lexists(target):
         return
     target.parent.mkdir(parents=True, exist_ok=True)

@@ -160,6 +160,9 @@ class AdapterContext:
         self.rank.history.share_ending()
         if self.rank.history.is_past():
             self._skipped_step = 0
+        if self.rank.history.is_past() and not self.rank.past.has_finished_model:
+            if self.rank.past.continues_save:  # (no other machine has the right result)
+                self.rank.publish_false_past()
             self._say_of_this_script(
                 "this script has fast-forwarded through a training that the run had finished. It has its metrics, but "
                 "not its last weights. A model that the script saves now is wrong, unless it loads a checkpoint first"

@@ -8,7 +8,7 @@ import pathlib
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import wraps
+from functools import partial, wraps
 from types import ModuleType
 from typing import Any, TypeAlias
 
@@ -74,3 +74,10 @@ def assigned(owner: object, name: str, value: object) -> Iterator[None]:
 
 def skip(*_: object, **__: object) -> None:
     """A replacement that does nothing."""
+
+
+def replace_raw_write(file: Any, handler: Function) -> None:
+    """Let a handler get the bytes that leave the buffers of one open file. The file still closes when it is dropped."""
+    buffer = getattr(file, "buffer", file)
+    raw = getattr(buffer, "raw", buffer)
+    raw.write = partial(handler, vars(raw).get("write", partial(os.write, raw.fileno())))

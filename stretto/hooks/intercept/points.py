@@ -16,10 +16,11 @@ from .dispatch import AuditEvents, Backward, Event, ModuleCall, Point
 
 # A step, from its batch to its end
 
-BATCH = Event(order=[Feature.LOSS_WEIGHTS, Feature.TAKEOVER, Feature.REPLAY, Feature.TURN_TAKING])
+BATCH = Event(order=[Feature.LOSS_WEIGHTS, Feature.TAKEOVER, Feature.RESUME, Feature.REPLAY, Feature.TURN_TAKING])
 MODULE_CALL = ModuleCall(
     "torch.nn:Module.__call__",  # Not for the layers inside a model.
     order=[
+        Feature.RESUME,  # In the first steps of a training, measures the inputs.
         Feature.REPLAY,  # In a skipped step, returns placeholders instead of proceeding.
         Feature.TURN_TAKING,  # In another machine's turn, returns the outputs of this machine's last one.
         Feature.RECORDING,  # In a few steps, records the call, to repeat it on slices or on a whole batch.
@@ -54,7 +55,7 @@ BACKWARD = Backward(
         Feature.RANK,
     ],
 )
-BACKWARD_END = Event(order=[Feature.TURN_TAKING])  # RANK fires it before the all-reduce.
+BACKWARD_END = Event(order=[Feature.RESUME, Feature.TURN_TAKING])  # RANK fires it before the all-reduce.
 # REPLAY skips these in a skipped step, and TURN_TAKING in one without an update. MICRO_BATCHES first all-reduces its
 # sum. RANK notes the unscaled loss, checks what is clipped, and counts a step that the scaler skips.
 SCALE = Point("torch.amp:GradScaler.scale", order=[Feature.REPLAY, Feature.RANK])
@@ -77,6 +78,7 @@ SCALER_UPDATE = Point("torch.amp:GradScaler.update", order=[Feature.REPLAY, Feat
 BEFORE_UPDATE = Event(
     order=[Feature.FILLING, Feature.RECORDING, Feature.TURN_TAKING, Feature.MICRO_BATCHES, Feature.REPLAY]
 )
+FIRST_UPDATE = Event(order=[Feature.RESUME])  # Follows with the optimizer, if that has never made a step.
 BEFORE_CLOSURE = Event(order=[Feature.RECORDING])  # Follows if the step has a closure.
 STEP_END = Event(
     order=[
@@ -90,10 +92,14 @@ STEP_END = Event(
     ]
 )
 AFTER_UPDATE = Event(order=[Feature.TURN_TAKING, Feature.REPLAY])
-BEFORE_FIRST_SYNC = Event(order=[Feature.MICRO_BATCHES])
+BEFORE_FIRST_SYNC = Event(order=[Feature.MICRO_BATCHES, Feature.RESUME])
+BEFORE_SYNC = Event(order=[Feature.RESUME])
+COPY_FOR_SAVE = Event(order=[Feature.RESUME])  # Inside a sync point, when the machine process takes the state.
+BEFORE_SAVE = Event(order=[Feature.RESUME])  # Between two steps, where a sync point may follow.
 # Also after an update that needed no sync point.
-AFTER_SYNC = Event(order=[Feature.REPLAY, Feature.TURN_TAKING, Feature.RECORDING, Feature.FILLING])
-EPOCH_END = Event(order=[Feature.FILLING, Feature.TURN_TAKING, Feature.REPLAY])
+AFTER_SYNC = Event(order=[Feature.RESUME, Feature.REPLAY, Feature.TURN_TAKING, Feature.RECORDING, Feature.FILLING])
+EPOCH_END = Event(order=[Feature.FILLING, Feature.TURN_TAKING, Feature.RESUME, Feature.REPLAY])
+TRAINING_END = Event(order=[Feature.RESUME])  # Of a framework.
 ZERO_GRAD = Event("torch.optim:Optimizer.zero_grad", "torch.nn:Module.zero_grad", order=[Feature.RANK])
 
 # Modules, optimizers and schedulers
@@ -104,10 +110,10 @@ EVAL = Point("torch.nn:Module.eval", order=[Feature.ONE_MODEL], is_eager_only=Tr
 STATE_DICT = Point(
     "torch.nn:Module.state_dict", order=[Feature.FRAMEWORKS, Feature.ONE_MODEL, Feature.REPLAY], is_eager_only=True
 )
-LOAD_STATE_DICT = Point("torch.nn:Module.load_state_dict", order=[Feature.REPLAY])
+LOAD_STATE_DICT = Point("torch.nn:Module.load_state_dict", order=[Feature.RESUME, Feature.REPLAY])
 NEW_OPTIMIZER = Event(
     "torch.optim:Optimizer.__init__",
-    order=[Feature.RANK, Feature.DATA, Feature.MODULES, Feature.LOSS_WEIGHTS, Feature.FILE_GUARD],
+    order=[Feature.RANK, Feature.DATA, Feature.MODULES, Feature.LOSS_WEIGHTS, Feature.FILE_GUARD, Feature.RESUME],
 )
 LOADED_OPTIMIZER = Event("torch.optim:Optimizer.__setstate__", order=[Feature.RANK, Feature.REPLAY])
 _LR = "torch.optim.lr_scheduler"
@@ -118,21 +124,23 @@ PLATEAU_STEP = Point(f"{_LR}:ReduceLROnPlateau.step", order=[Feature.SCHEDULES])
 SCHEDULER_STEP = Point(f"{_LR}:LRScheduler.step", order=[Feature.FRAMEWORKS])
 OWN_SCHEDULER_STEP = Point(order=[Feature.SCHEDULES])  # Of the classes that the script uses.
 
-# Loaders. DATA divides them, and REPLAY leaves the batches of skipped steps unloaded.
+# Loaders. DATA divides them, REPLAY leaves the batches of skipped steps unloaded, and RESUME follows their generators.
 
 _LOADER = "torch.utils.data:DataLoader"
 _STATEFUL = "torchdata.stateful_dataloader:StatefulDataLoader"
 _ITERATOR = "torch.utils.data.dataloader:_BaseDataLoaderIter"
 LOADER_INIT = Point(f"{_LOADER}.__init__", f"{_STATEFUL}.__init__", order=[Feature.DATA])
-LOADER_ITER = Point(f"{_LOADER}.__iter__", f"{_STATEFUL}.__iter__", order=[Feature.DATA])
+LOADER_ITER = Point(f"{_LOADER}.__iter__", f"{_STATEFUL}.__iter__", order=[Feature.RESUME, Feature.DATA])
 LOADER_LEN = Point(f"{_LOADER}.__len__", order=[Feature.DATA])
 OWN_LOADER_LEN = Point(order=[Feature.DATA])  # Of the script's subclasses.
-INDEX_SAMPLER = Point(f"{_LOADER}._index_sampler", order=[Feature.DATA])
+INDEX_SAMPLER = Point(f"{_LOADER}._index_sampler", order=[Feature.RESUME, Feature.DATA])
 GET_ITERATOR = Point(f"{_LOADER}._get_iterator", order=[Feature.DATA])
 ITERATOR_INIT = Point(f"{_ITERATOR}.__init__", order=[Feature.REPLAY, Feature.DATA])
-NEXT_BATCH = Point(f"{_ITERATOR}.__next__", order=[Feature.FILLING, Feature.REPLAY, Feature.DATA])
-NEXT_INDEX = Point(f"{_ITERATOR}._next_index", order=[Feature.REPLAY])
-FETCH = Point("torch.utils.data._utils.fetch:_MapDatasetFetcher.fetch", order=[Feature.REPLAY, Feature.DATA])
+NEXT_BATCH = Point(f"{_ITERATOR}.__next__", order=[Feature.FILLING, Feature.REPLAY, Feature.RESUME, Feature.DATA])
+NEXT_INDEX = Point(f"{_ITERATOR}._next_index", order=[Feature.REPLAY, Feature.RESUME])
+FETCH = Point(
+    "torch.utils.data._utils.fetch:_MapDatasetFetcher.fetch", order=[Feature.REPLAY, Feature.RESUME, Feature.DATA]
+)
 RANDOM_SPLIT = Point("torch.utils.data.dataset:random_split", order=[Feature.DATA])
 
 # Files. Under --local, SHARED_PATHS gives each copy of the script its own version of a file.
@@ -142,20 +150,28 @@ SAVE = Point(
     "safetensors.torch:save_file",
     order=[
         Feature.DRY_RUN,  # Ends the run of stretto plan instead of proceeding.
+        Feature.RESUME,  # While one machine replays, proceeds only for the first of alike files.
         Feature.REPLAY,  # Proceeds, and then records a digest of the file, or expects the recorded one.
         Feature.FILE_GUARD,  # Does not proceed if the weights are another step's. Chooses where the file goes.
         Feature.ONE_MODEL,  # First gives all machines the same weights and buffers.
     ],
 )
-SCRIPTED_SAVE = Point("torch.jit:RecursiveScriptModule.save", order=[Feature.FILE_GUARD])
+SCRIPTED_SAVE = Point("torch.jit:RecursiveScriptModule.save", order=[Feature.FILE_GUARD, Feature.JOURNAL])
 _SHARDED = "torch.distributed.checkpoint"
 SHARDED_SAVE = Point(f"{_SHARDED}:save", f"{_SHARDED}:async_save", order=[Feature.DRY_RUN])
 COMPILED_WRITE = Point(  # These raise no audit event.
-    "torch.serialization:_open_zipfile_writer", "safetensors.torch:serialize_file", order=[Feature.CALLBACK_FILES]
+    "torch.serialization:_open_zipfile_writer",
+    "safetensors.torch:serialize_file",
+    order=[Feature.CALLBACK_FILES, Feature.JOURNAL],
 )
-LOAD = Point("torch.serialization:load", "safetensors.torch:load_file", order=[Feature.REPLAY, Feature.SHARED_PATHS])
-OPEN = Point("io:open", order=[Feature.REPLAY, Feature.SHARED_PATHS])
-TERMINAL_WRITE = Point(order=[Feature.REPLAY])  # Of sys.stdout and sys.stderr.
+LOAD = Point(
+    "torch.serialization:load",
+    "safetensors.torch:load_file",
+    order=[Feature.RESUME, Feature.REPLAY, Feature.SHARED_PATHS],
+)
+OPEN = Point("io:open", order=[Feature.JOURNAL, Feature.REPLAY, Feature.SHARED_PATHS])
+TERMINAL_WRITE = Point(order=[Feature.REPLAY, Feature.JOURNAL])  # Of sys.stdout and sys.stderr.
+EXIT = Point("sys:exit", order=[Feature.JOURNAL])
 EXISTS = Point(
     "os.path:exists", "os.path:isfile", "pathlib:Path.exists", "pathlib:Path.is_file", order=[Feature.SHARED_PATHS]
 )
@@ -166,6 +182,14 @@ REMOVE = Point("os:remove", "os:unlink", "os:rmdir", order=[Feature.SHARED_PATHS
 RMTREE = Point("shutil:rmtree", order=[Feature.SHARED_PATHS])
 AUDIT = AuditEvents(
     *("open", "os.mkdir", "os.remove", "os.rename", "os.rmdir", "os.truncate"),
-    *("shutil.copyfile", "shutil.rmtree", "sys.excepthook"),
-    order=[Feature.FILE_GUARD, Feature.FIRST_START, Feature.SHARED_PATHS, Feature.REPLAY, Feature.CALLBACK_FILES],
+    *("shutil.copyfile", "shutil.rmtree", "sys.excepthook", "exec"),
+    order=[
+        Feature.RESUME,
+        Feature.JOURNAL,
+        Feature.FILE_GUARD,
+        Feature.FIRST_START,
+        Feature.SHARED_PATHS,
+        Feature.REPLAY,
+        Feature.CALLBACK_FILES,
+    ],
 )

@@ -40,6 +40,8 @@ CHECKSUMS: Final = range(128, HEADER_BYTES // 8)
 
 LOOP_TENSOR: Final = "tensor of the loop: "
 """Begins the names of ``script/history/loop_tensors.py``, which travel and are saved like optimizer state."""
+ATTACHMENT: Final = "attachment: "
+"""Begins the names of ``shared/attachments.py``, which are saved in the same way, but reach a script as files."""
 
 Rates: TypeAlias = dict[str, list[float | None]]
 """For each optimizer, the learning rates of its parameter groups."""
@@ -168,6 +170,7 @@ class Arrival(Message):
             exits, has called an optimizer that steps only now and then, or ends an epoch between two optimizers.
         takes_past_after: set once it has caught up in its shard. It then waits for a history of a later step than this.
         is_elastic_restart: whether torchrun has restarted the ranks.
+        process: names its process among those of the command, if that may start several trainings.
         work, parts: the times of its shared steps, once enough of them are measured.
         whole_seconds: the time of its latest steps, if it has computed all of them, and they are enough; else 0.
         hides_gradients: whether its optimizers use gradients that the machines cannot all-reduce.
@@ -209,6 +212,7 @@ class Arrival(Message):
     is_unannounced: bool = False
     takes_past_after: int | None = None
     is_elastic_restart: bool = False
+    process: str = ""
     work: Work | None = None
     whole_seconds: float = 0.0
     parts: StepParts | None = None

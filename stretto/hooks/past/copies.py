@@ -79,7 +79,7 @@ class WeightCopies:
 
     @property
     def _is_replaying(self) -> bool:
-        return self._mode.replays and self._mode.is_in_loop
+        return self._mode.replays and self._mode.is_in_loop and not self._mode.is_exact
 
     def on_interval(self) -> None:
         self._weights = None
@@ -120,7 +120,7 @@ class WeightCopies:
         source = find_storage(args[0])
         if (storage := find_storage(result)) is None or self.is_weight(result):
             return result
-        if self._mode.replays and self._is_weight_or_copy(args[0]):
+        if self._mode.replays and not self._mode.is_exact and self._is_weight_or_copy(args[0]):
             self._copies[storage] = ref(result)
         if source in self._keys and storage not in self._keys:
             self._keys[storage] = self._keys[source]

@@ -16,19 +16,21 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from ..data.passes import Pass
 from ..data.rank_data import RankData
 from ..intercept import points
-from ..intercept.patch import Function
+from ..intercept.patch import Function, skip
 from ..intercept.tensors import force_eager
 from ..messages.leader import RecordPiece
+from ..resuming.resumption import Resumption
 from ..script.history.past import Past
 from ..script.model.modules import Modules
 from ..script.rank import Rank
 from ..shared.features import Feature
 from ..shared.shortcuts import SKIPPING
-from ..shared.torch_internals import count_ranks
+from ..shared.torch_internals import count_ranks, has_compiled_functions, is_sharded
 from ..shared.unrecorded import unrecorded
 from .averages import AverageWatch
 from .batches import SkippedBatches
 from .copies import WeightCopies, find_storage
+from .lone_results import LoneResults
 from .mode import Mode
 from .output import RepeatedOutput
 from .reads import Reads
@@ -43,6 +45,7 @@ from .verdict import AVERAGED_WEIGHTS, COPIED_WEIGHTS, NO_RECORD, UNSAVED_TENSOR
 
 _UPDATES: Final = 16
 """With shared steps, the position of an interval is so many times its step, plus the earlier updates in that step."""
+_CHECKED_STEP: Final = 4
 _COMPUTED_STEPS: Final = 2
 """So many are not skipped at either end of a replay. Loops look at their last outputs, and draw batches ahead."""
 
@@ -51,8 +54,15 @@ class LoopPast(Past):
     """The record and the replay of one rank. ``may_skip`` is false if only computed steps keep the script's batches."""
 
     def __init__(
-        self, rank: Rank, data: RankData, modules: Modules, pause_test: Function, may_skip: Callable[[], bool]
+        self,
+        rank: Rank,
+        data: RankData,
+        modules: Modules,
+        pause_test: Function,
+        may_skip: Callable[[], bool],
+        resumption: Resumption | None,
     ) -> None:
+        self._resumption = resumption
         self._rank = rank
         self._data = data
         self._controller = data.controller
@@ -66,12 +76,19 @@ class LoopPast(Past):
         self._copies = WeightCopies(mode, lambda: rank.optimizers, lambda: data.controller.orders.latest.is_active)
         self._reads = Reads(mode, self._recorder, self._replay, self._verdict, self._copies.is_weight)
         self._saves = SavedModels(mode, self._recorder, self._replay, self._verdict, rank.wait_for_checkpoints)
-        self._skipping = Skipping(mode, data, self._replay, self._verdict, self._copies)
+        may_mark = SKIPPING not in data.shortcuts.disabled
+        results = None
+        if resumption is not None:
+            results = LoneResults(mode, self._recorder, self._replay, resumption, may_mark=may_mark)
+        self._results = results
+        train_again = results.train_again if results else skip
+        self._skipping = Skipping(mode, data, self._replay, self._verdict, self._copies, train_again)
         self._averages = AverageWatch(mode, self._copies.is_weight)
-        self._batches = SkippedBatches(mode, data)
-        self._output = RepeatedOutput(mode, rank.own_state, is_restarted=rank.leader.is_restarted)
-        self._calls = StepCalls(mode, rank, self._recorder, self._reads, self._skipping, data.shuffle.draws)
+        self._batches = SkippedBatches(mode, data, self._recorder, self._replay, results)
+        self._output = RepeatedOutput(mode)
+        self._calls = StepCalls(mode, rank, self._recorder, self._reads, self._skipping, data.shuffle.draws, results)
         self._position = -1
+        self._recorded_steps = 0
         self._replayed_from: int | None = None  # The step at which the present replay has begun.
         self._has_begun = False
         self._has_replayed = False
@@ -90,14 +107,25 @@ class LoopPast(Past):
         points.EPOCH_END.set(Feature.REPLAY, self._on_epoch_end)
         self._batches.install()
         self._rank.own_state.tensors.list_copies = self._copies.list_named
-        if self._rank.leader.is_restarted or self._controller.training.is_alone:
+        if self._rank.leader.is_restarted:
             self._output.watch_logs()
+        if self._resumption is not None:
+            self._mode.has_save = self._resumption.has_save
+            self._resumption.trust = self._copies.trust
         self._data.slices.find_recorded_sizes = lambda step: self._find_recorded(step, BATCH_SIZES)
 
     @property
     def is_whole(self) -> bool:
         is_doubtful = self._verdict.has_failed or self._copies.are_kept
         return self._has_replayed and not is_doubtful and self._is_in_lockstep and self._has_one_rank
+
+    @property
+    def continues_save(self) -> bool:
+        return self._mode.has_save and self._controller.training.is_alone
+
+    @property
+    def has_finished_model(self) -> bool:
+        return self._resumption is not None and self._resumption.is_exact
 
     def checks(self, path: Path) -> bool:
         return self._saves.checks(str(path))
@@ -142,7 +170,8 @@ class LoopPast(Past):
     def _after_sync(self) -> None:
         if self._controller.syncs.has_synced and (self._controller.training.is_alone or self._has_saved_tensors):
             points.STATE_DICT.set(Feature.REPLAY, self._take_state)
-            self._output.watch_logs()
+        self._mode.is_alone = self._resumption is not None and self._resumption.is_alone
+        self._mode.is_exact = self._resumption is not None and self._resumption.is_exact
         if self._rank.own_state.is_incomplete and self._has_replayed:
             self._verdict.fail()
         if not self._is_in_lockstep:
@@ -247,9 +276,12 @@ class LoopPast(Past):
         self._position = self._find_position()
         until = orders.latest.fast_forward_until
         if self._is_followed and step <= until and self._begin_replaying():
+            end = (self._resumption and self._resumption.find_next_end(step)) or until
+            if step == end:  # The code after a finished training is computed.
+                self._replayed_from = step
             assert self._replayed_from is not None
-            self._mode.skipped_steps = until - _COMPUTED_STEPS - step
-            if self._controller.counter.is_step_complete:
+            self._mode.skipped_steps = end - _COMPUTED_STEPS - step
+            if self._controller.counter.is_step_complete or step == end:
                 self._set_skipping(self._mode.skipped_steps > 0 and step >= self._replayed_from + _COMPUTED_STEPS)
             self._averages.begin_interval()
             return
@@ -266,6 +298,29 @@ class LoopPast(Past):
         if not self._recorder.is_full:
             self._begin_interval()
             self._recorder.add(BEGUN_AT, round(time.time(), 2))
+            self._check_skipping()
+
+    def _check_skipping(self) -> None:
+        self._recorded_steps += 1
+        if self._recorded_steps != _CHECKED_STEP or self._resumption is None or self._results is None:
+            return
+        if not self._results.calls:
+            cause, advice = "it calls no module", "Put the weights into a module, and call that"
+        elif obstacle := self._find_obstacle():
+            cause, advice = obstacle
+        else:
+            return
+        self._resumption.warn_of_slow_replay(f"compute all finished steps, because {cause}", advice)
+
+    def _find_obstacle(self) -> tuple[str, str] | None:
+        """Return why no step can be skipped, and what to do about that."""
+        advice = "Let the script save and load checkpoints of its own, outside of stretto join"
+        layers = self._modules.list_named().values() if count_ranks() > 1 else ()
+        if any(map(is_sharded, layers)):
+            return "its ranks each hold a part of the model", advice
+        if has_compiled_functions() and not hasattr(torch.compiler, "set_stance"):
+            return "it is compiled", "Use PyTorch 2.6 or newer"
+        return None
 
     def _begin_interval(self) -> None:
         self._mode.thread = get_ident()
@@ -276,6 +331,9 @@ class LoopPast(Past):
             self._calls.install()
             points.BATCH.set(Feature.REPLAY, self._on_batch)
             points.SAVE.set(Feature.REPLAY, self._saves.save)
+        if self._mode.is_alone and self._resumption is not None:
+            self._batches.begin_watching()
+            self._resumption.outputs.begin_interval(self._position)
 
     def _begin_replaying(self) -> bool:
         if not self._replay.begin_interval(self._position):
@@ -288,10 +346,12 @@ class LoopPast(Past):
         if not self._has_replayed:
             self._has_replayed = True
             StandIn.on_function = torch.compiler.disable(self._skipping.on_function)
-            self._batches.begin_skipping()
+            self._batches.begin_watching()
             self._copies.install()
-            self._saves.begin_checking()
-            self._output.watch_terminal()
+            if not self._mode.has_save:
+                self._saves.begin_checking()
+            if not (self._mode.has_save and self._resumption and self._resumption.has_own_pipe):
+                self._output.watch_terminal()
         return True
 
     def _end_interval(self) -> None:
@@ -319,12 +379,17 @@ class LoopPast(Past):
         if not is_wanted:
             self._mode.skips = False
             self._while_skipping.close()
-        elif not self._mode.skips and self._has_one_rank and self._may_skip() and self._data.shortcuts.begin(SKIPPING):
+        elif not self._mode.skips and self._can_skip() and self._data.shortcuts.begin(SKIPPING):
             self._while_skipping.callback(self._data.shortcuts.end, SKIPPING)
             self._while_skipping.enter_context(self._pause_test())
             self._mode.skips = force_eager(self._while_skipping)
             if not self._mode.skips:
                 self._while_skipping.close()
+
+    def _can_skip(self) -> bool:
+        if self._mode.has_save:
+            return self._has_one_rank or self._find_obstacle() is None
+        return self._has_one_rank and self._may_skip()
 
     def _end_replay(self) -> None:
         self._put_statistics_back()
@@ -336,6 +401,8 @@ class LoopPast(Past):
         self._calls.forget()
         if not self._copies.mark_all():
             self._verdict.fail(COPIED_WEIGHTS)
+        if self._mode.has_save:  # (it has those in modules, and others are noticed when they are written)
+            return
         self._awaits_averages = self._is_in_lockstep and bool(list_averages(self._modules, self._rank.trained_ids))
         if self._averages.has_found and not self._awaits_averages:
             self._verdict.fail(AVERAGED_WEIGHTS)

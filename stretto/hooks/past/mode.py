@@ -19,6 +19,7 @@ class Mode:
         skips: whether a replay returns stand-ins instead of computing.
         skipped_steps: how many further steps it is going to skip; None if it skips only an evaluation.
         whole_batch: the samples of the script's latest batch, if that is an uncut one of a replayed training.
+        is_alone, has_save, is_exact: see :class:`~stretto.hooks.resuming.resumption.Resumption`.
     """
 
     is_in_optimizer: Callable[[], bool]
@@ -28,6 +29,9 @@ class Mode:
     skips: bool = False
     skipped_steps: int | None = None
     whole_batch: int | None = None
+    is_alone: bool = False
+    has_save: bool = False
+    is_exact: bool = False
 
     @property
     def is_in_loop(self) -> bool:

@@ -10,14 +10,11 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable
-from functools import partial
 from stat import S_ISREG
 from typing import Any, Final
 
 from ..intercept import points
 from ..intercept.patch import Function
-from ..script.history.appended_logs import AppendedLog
-from ..script.history.own_state import OwnState
 from ..shared.features import Feature
 from .mode import Mode
 
@@ -27,19 +24,16 @@ _TICK_SECONDS: Final = 0.02
 
 
 class _Log(io.TextIOWrapper):
-    find_new: Callable[[str], str]
+    is_repeated: Callable[[str], bool]
 
     def write(self, text: str, /) -> int:
-        super().write(self.find_new(text) if isinstance(text, str) else text)
-        return len(text)
+        return len(text) if isinstance(text, str) and self.is_repeated(text) else super().write(text)
 
 
 class RepeatedOutput:
     """A filter on what a replay prints and logs. A log gets only the lines of the steps since its last change."""
 
-    def __init__(self, mode: Mode, own: OwnState, *, is_restarted: bool) -> None:
-        self._own = own
-        self._is_restarted = is_restarted
+    def __init__(self, mode: Mode) -> None:
         self._mode = mode
         self._started = time.time()
         self._written_until: dict[str, float] = {}
@@ -77,24 +71,12 @@ class RepeatedOutput:
         elif found.st_mtime < self._started:
             self._written_until[path] = found.st_mtime + _TICK_SECONDS
         until = self._written_until.setdefault(path, math.inf)  # Another machine writes to it.
-        if "a" not in file.mode or not S_ISREG(found.st_mode):
-            return file
-        appended = self._own.logs.follow(path, found)
-        if until == -math.inf or not self._is_restarted:
-            appended.files.add(file)
+        if "a" not in file.mode or not S_ISREG(found.st_mode) or until == -math.inf:
             return file
         options = {name: getattr(file, name) for name in ("encoding", "errors", "line_buffering")}
         log = _Log(file.detach(), newline=args[5] if args[5:] else kwargs.get("newline"), **options)
-        vars(log).update(vars(file), find_new=partial(self._find_new, appended, until, log.encoding))
-        appended.files.add(log)
+        vars(log).update(vars(file), is_repeated=lambda text: self._recorded_at <= until and self._is_repeated(text))
         return log
-
-    def _find_new(self, log: AppendedLog, until: float, encoding: str, text: str) -> str:
-        if log.has_saved_lines and self._own.repeats_callback:
-            return ""
-        if (log.has_saved_lines or self._recorded_at <= until) and self._is_repeated(text):
-            return ""
-        return log.find_new(text, encoding)
 
     def _is_repeated(self, text: str) -> bool:
         if not (self._mode.replays and self._mode.is_in_loop):

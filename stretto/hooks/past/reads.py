@@ -76,9 +76,9 @@ class Reads:
     def _recall(self, kind: str, x: Tensor) -> Tensor:
         """Return a tensor with the recorded value. If it can, that is ``x``, to which NumPy may go on to write."""
         if (value := self._replay.take(kind)) is None:
-            is_data = self._mode.skips and not (is_stand_in(x) or self._is_weight(x))
+            is_data = (self._mode.skips or self._mode.has_save) and not (is_stand_in(x) or self._is_weight(x))
             is_loss = kind.endswith(WITH_GRADIENT) and not is_stand_in(x)
-            if not (is_data or is_loss or self._replay.has_diverged):
+            if not (is_data or is_loss or self._replay.has_diverged or self._mode.is_exact):
                 self._verdict.fail(TOO_LARGE)
             return x
         with without_subclasses():

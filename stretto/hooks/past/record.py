@@ -26,6 +26,9 @@ BATCH_SIZES: Final = "batch"
 BEGUN_AT: Final = "time"
 LOSSES: Final = "backward"
 SAVES: Final = "save"
+BATCH_SHAPES: Final = "batch shapes"
+OUTPUT_SHAPES: Final = "output shapes"
+VARIABLES: Final = "variables"
 IS_INCOMPLETE: Final = "incomplete"
 
 _MAX_READS: Final = 200_000

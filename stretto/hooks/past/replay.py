@@ -6,11 +6,12 @@ from collections import deque
 from typing import Any, Final
 
 from ..messages.leader import RecordPiece
-from .record import BATCH_SIZES, IS_INCOMPLETE, LOSSES, SAVES, Interval, unpack
+from .record import BATCH_SHAPES, BATCH_SIZES, IS_INCOMPLETE, LOSSES, OUTPUT_SHAPES, SAVES, VARIABLES, Interval, unpack
 from .verdict import OTHER_READS, TOO_LARGE, Verdict
 
 WITH_GRADIENT: Final = " with gradient"
 """Ends the kind of a training loss. A script may print that by its clock, and gets its value from ``backward()``."""
+_OPTIONAL: Final = (BATCH_SIZES, LOSSES, SAVES, BATCH_SHAPES, OUTPUT_SHAPES, VARIABLES)
 
 
 class Replay:
@@ -64,4 +65,4 @@ class Replay:
 
 
 def _must_match(kind: str) -> bool:
-    return kind not in (BATCH_SIZES, LOSSES, SAVES) and not kind.endswith(WITH_GRADIENT)
+    return kind not in _OPTIONAL and not kind.endswith(WITH_GRADIENT)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import ExitStack
 from threading import get_ident
 from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
 
 from ..calls.call import Call, asks_for_shape, find_target, ignores_values, name_of, selects_by_mask
 from ..calls.effects import read_effects
@@ -16,6 +17,7 @@ from ..calls.outputs import Outputs, can_imitate, is_plain
 from ..calls.trees import leaves, map_leaves
 from ..data.random_streams import describe_generators, keeping_generators
 from ..data.rank_data import RankData
+from ..intercept.patch import assigned
 from ..shared.optional_numpy import HAS_NUMPY, np
 from ..shared.reasons import Cause, because
 from ..shared.torch_internals import has_hooks, without_subclasses
@@ -27,6 +29,11 @@ from .stand_ins import SMALL, connect, imitate, keep_small, mark, unmark
 from .verdict import COPIED_WEIGHTS, KEPT_TENSOR, UNSEEN_READ, Verdict
 
 _UNRECORDED_READS: Final = {"equal", "allclose", "is_nonzero", "item", "tolist", "numpy", "__index__", "__dlpack__"}
+_READS: Final = {
+    *_UNRECORDED_READS,
+    *(f"__{name}__" for name in ("array", "float", "int", "bool", "format", "repr", "reduce_ex", "contains")),
+}
+_FOR_GRADIENTS: Final = ("requires_grad_", "retain_grad", "register_hook", "__set__")
 _OVERWRITING: Final = ("zero_", "fill_", "copy_")
 _PYTHON_RESULTS: Final = (float, *((np.ndarray, np.floating) if HAS_NUMPY else ()))
 _HAS_WRONG_SHAPE: Final = "_stretto_has_wrong_shape"
@@ -36,9 +43,23 @@ _MOST_DIMENSIONS: Final = 5
 
 
 class Skipping:
-    """The calls that were seen to do nothing but return their results."""
+    """The calls that were seen to do nothing but return their results, or whose other effects a save has.
 
-    def __init__(self, mode: Mode, data: RankData, replay: Replay, verdict: Verdict, copies: WeightCopies) -> None:
+    Attributes:
+        needs_backward: whether the script may look at the gradient of an input or of an output.
+    """
+
+    def __init__(
+        self,
+        mode: Mode,
+        data: RankData,
+        replay: Replay,
+        verdict: Verdict,
+        copies: WeightCopies,
+        train_again: Callable[[], None],
+    ) -> None:
+        self._train_again = train_again
+        self.needs_backward = False
         self._copies = copies
         self._mode = mode
         self._streams = data.streams
@@ -52,11 +73,14 @@ class Skipping:
         self._imitations = {}
         self._attempts = {}
 
-    def on_module(self, run: Callable[..., Any], module: nn.Module, args: Any, kwargs: Any) -> Any:
-        """Return stand-ins for the results of a module with parameters."""
+    def on_module(self, run: Callable[..., Any], module: nn.Module, args: Any, kwargs: Any, shapes: Any = None) -> Any:
+        """Return stand-ins for the results of a module with parameters, with these ``shapes`` if they are recorded."""
         stand_ins = unmark((args, kwargs))
         try:
-            result = self._skip(Call(run, args, kwargs, module))
+            call = Call(run, args, kwargs, module)
+            inputs = [x for x in call.other_tensors if x.requires_grad]
+            self.needs_backward |= any(x.is_leaf or not any(x is y for y in stand_ins) for x in inputs)
+            result = self._skip(call, shapes)
         finally:
             mark(stand_ins)
         if any(isinstance(x, _PYTHON_RESULTS) for x in leaves(result)):
@@ -73,7 +97,10 @@ class Skipping:
             _give_memory(stand_ins)
             return function(*args, **kwargs)
         uses_values = not ignores_values(name, args, stand_ins)
+        self.needs_backward |= name in _FOR_GRADIENTS
         if uses_values and not self._mode.replays:
+            if self._mode.has_save and not any(map(self._copies.is_copy, stand_ins)):
+                return self._follow(function, args, kwargs, stand_ins)
             self._on_late_use(stand_ins)
             return function(*args, **kwargs)
         has_wrong_shape = any(_HAS_WRONG_SHAPE in vars(x) for x in stand_ins)
@@ -91,6 +118,20 @@ class Skipping:
         finally:
             mark(stand_ins)
 
+    def _follow(self, function: Callable[..., Any], args: Any, kwargs: Any, stand_ins: list[Tensor]) -> Any:
+        """Make a call after the replay. Its results are stand-ins too, until they are read or reach a step."""
+        name = name_of(function)
+        target = find_target(name, args, kwargs)
+        if isinstance(target, Tensor) and self._copies.is_weight(target):
+            self._train_again()
+        if name in _READS:
+            self._verdict.fail(KEPT_TENSOR)
+        _give_memory(stand_ins)
+        try:
+            return mark(function(*args, **kwargs))
+        finally:
+            mark((target, stand_ins))
+
     def _on_late_use(self, stand_ins: list[Tensor]) -> None:
         if any(map(self._copies.is_copy, stand_ins)):
             self._verdict.fail(COPIED_WEIGHTS)
@@ -107,7 +148,10 @@ class Skipping:
             _give_memory(stand_ins)
             return function(*args, **kwargs)
         is_small = all(x.numel() <= SMALL for x in leaves((args, kwargs)) if isinstance(x, Tensor))
-        if is_small or name_of(function) in ("requires_grad_", "retain_grad", "__set__", "grad"):
+        is_collective = (getattr(function, "__module__", None) or "").startswith("torch.distributed")
+        if is_collective:
+            _give_memory(stand_ins)
+        if is_small or is_collective or name_of(function) in ("requires_grad_", "retain_grad", "__set__", "grad"):
             return function(*args, **kwargs)
         call = Call(function, args, kwargs)
         if call.target is None:
@@ -118,16 +162,24 @@ class Skipping:
 
     # One call
 
-    def _skip(self, call: Call) -> Any:
+    def _skip(self, call: Call, recorded: Any = None) -> Any:
         """Imitate the call, or else make it and learn from it."""
         dimensions = [x for x in call.leaves if type(x) is int and abs(x) < _MOST_DIMENSIONS]
         key = hash((call.find_signature(), *dimensions))
         sizes = call.find_sizes()
         inputs = [x for x in call.other_tensors if x.requires_grad and not isinstance(x, nn.Parameter)]
         known = self._imitations.get(key)
-        may_imitate = sizes is not None and not self._replay.has_diverged  # (a loop may wait for a certain output)
-        if known is not None and may_imitate and None not in (shapes := known.rules.predict(sizes)):
-            return known.fill(imitate(x, shape, inputs) for x, shape in zip(known.tensors, shapes, strict=True))
+        if known is not None and not self._replay.has_diverged:  # (a loop may wait for a certain output)
+            shapes: list[Any] = [None] if sizes is None else known.rules.predict(sizes)
+            if recorded is not None and len(recorded) == len(known.tensors):
+                shapes = list(map(tuple, recorded))
+            if None not in shapes:
+                return known.fill(imitate(x, shape, inputs) for x, shape in zip(known.tensors, shapes, strict=True))
+        if recorded is not None:  # The save has what the call changes.
+            result = self._make(call)
+            if can_imitate(result):
+                self._imitations[key] = Outputs(sizes or (), result, keep_small)
+            return map_leaves(lambda x: _disconnect(x, inputs), result)
         if call.module is not None and any(map(has_hooks, call.module.modules())):
             return map_leaves(lambda x: x.clone() if is_plain(x) else x, self._make(call))
         is_watched = known is None and self._attempts.get(key, 0) < _ATTEMPTS
@@ -149,7 +201,13 @@ class Skipping:
     def _make(self, call: Call) -> Any:
         """Shared micro-batches have generators of their own, so the script's must not advance."""
         _give_memory(call.other_tensors)
-        with keeping_generators() if call.has_gradients and self._streams.keeps_all else nullcontext():
+        with ExitStack() as stack:
+            if call.has_gradients and self._streams.keeps_all:
+                stack.enter_context(keeping_generators())
+            for layer in call.module.modules() if call.module is not None else ():
+                if isinstance(layer, DistributedDataParallel):  # The other ranks may imitate this call.
+                    stack.enter_context(assigned(layer, "require_forward_param_sync", False))
+                    stack.enter_context(layer.no_sync())
             return call.make()
 
     @unrecorded

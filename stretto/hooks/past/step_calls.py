@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from ..calls.trees import leaves
 from ..data.loop_draws import LoopDraws
 from ..intercept import points
 from ..intercept.patch import Function, skip
@@ -20,18 +21,26 @@ from ..script.rank import Rank
 from ..shared.features import Feature
 from ..shared.torch_internals import has_parameters, is_transforming
 from ..shared.unrecorded import unrecorded
+from .lone_results import LoneResults
 from .mode import Mode
 from .reads import Reads
 from .record import Recorder
 from .skipping import Skipping
-from .stand_ins import mark, unmark
+from .stand_ins import is_stand_in, mark, unmark
 
 
 class StepCalls:
     """The replay's handlers of module calls, ``backward()``, clipping and the ``GradScaler``."""
 
     def __init__(
-        self, mode: Mode, rank: Rank, recorder: Recorder, reads: Reads, skipping: Skipping, draws: LoopDraws
+        self,
+        mode: Mode,
+        rank: Rank,
+        recorder: Recorder,
+        reads: Reads,
+        skipping: Skipping,
+        draws: LoopDraws,
+        results: LoneResults | None,
     ) -> None:
         self._draws = draws
         self._mode = mode
@@ -39,12 +48,13 @@ class StepCalls:
         self._recorder = recorder
         self._reads = reads
         self._skipping = skipping
+        self._results = results
         self._gradients: dict[Tensor, Tensor | None] = {}  # None once it was freed.
         self._has_skipped_step = False
 
     def install(self) -> None:
         points.BACKWARD.set(Feature.REPLAY, self._backward)
-        points.CLIP_NORM.set(Feature.REPLAY, partial(self._call_or_skip, _make_norm))
+        points.CLIP_NORM.set(Feature.REPLAY, self._clip)
         points.CLIP_VALUE.set(Feature.REPLAY, partial(self._call_or_skip, skip))
         points.SCALE.set(Feature.REPLAY, partial(self._call_or_skip, lambda _, outputs: outputs))
         points.UNSCALE.set(Feature.REPLAY, partial(self._call_or_skip, skip))
@@ -67,22 +77,28 @@ class StepCalls:
         elif is_model and not is_transforming():
             self._draws.end_gap()
         with unrecorded:
-            is_skipped = self._mode.skips_steps or (self._mode.skips and not has_gradients)
-            if is_model and is_skipped and not is_transforming():
-                return self._skipping.on_module(points.MODULE_CALL.run, module, args, kwargs)
-            if is_model:
-                self._free_gradients()
-            # A loader may have drawn a stand-in ahead. That must not turn the model's buffers into stand-ins.
-            stand_ins = unmark((args, kwargs)) if is_model and self._mode.replays else []
-            try:
-                result = proceed(module, *args, **kwargs)
-            finally:
-                mark(stand_ins)
-            return mark(result) if stand_ins else result
+            if not is_model or is_transforming():
+                return proceed(module, *args, **kwargs)
+            call = partial(self._call_model, proceed, module, args, kwargs)
+            return self._results.on_model(module, call) if self._results and self._mode.is_alone else call(None)
+
+    def _call_model(self, proceed: Function, module: nn.Module, args: Any, kwargs: Any, shapes: Any) -> Any:
+        if self._mode.skips_steps or (self._mode.skips and not torch.is_grad_enabled()):
+            return self._skipping.on_module(points.MODULE_CALL.run, module, args, kwargs, shapes)
+        self._free_gradients()
+        # A loader may have drawn a stand-in ahead. That must not turn the model's buffers into stand-ins.
+        stand_ins = unmark((args, kwargs)) if self._mode.replays or self._mode.has_save else []
+        try:
+            result = proceed(module, *args, **kwargs)
+        finally:
+            mark(stand_ins)
+        return mark(result) if stand_ins else result
 
     # Gradients
 
     def _backward(self, proceed: Function, /, tensors: Any, *args: Any, **kwargs: Any) -> Any:
+        if self._results and self._mode.has_save and not self._mode.replays and any(map(is_stand_in, leaves(tensors))):
+            self._results.train_again()
         if not self._mode.is_in_loop:
             return proceed(tensors, *args, **kwargs)
         with unrecorded:
@@ -103,7 +119,8 @@ class StepCalls:
     def _skip_backward(self, tensors: Any, args: Any, kwargs: Any) -> None:
         """The graph ends at the stand-ins. The parameters get earlier gradients, since a script may look at them."""
         self._rank.skip_backward()
-        points.BACKWARD.run(tensors, *args, **kwargs)
+        if self._skipping.needs_backward or not self._mode.has_save:  # (a hook may have kept an old graph)
+            points.BACKWARD.run(tensors, *args, **kwargs)
         for p, gradient in self._gradients.items():
             if p.grad is None and p.requires_grad:
                 p.grad = self._gradients[p] = torch.zeros_like(p) if gradient is None else gradient
@@ -122,6 +139,12 @@ class StepCalls:
         is_skipped = self._mode.skips_steps and self._mode.is_in_loop
         with unrecorded:
             return (skipped if is_skipped else proceed)(*args, **kwargs)
+
+    def _clip(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
+        norm = self._call_or_skip(_make_norm, proceed, *args, **kwargs)
+        is_followed = self._mode.is_alone and self._mode.is_in_loop and not torch.compiler.is_compiling()
+        with unrecorded:
+            return self._results.on_result("output", norm) if self._results and is_followed else norm
 
     def _skip_scaled_step(self, _: object, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         self._has_skipped_step = True

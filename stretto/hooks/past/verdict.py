@@ -17,6 +17,9 @@ COPIED_WEIGHTS: Final = "its copy of the weights is from a later step than it be
 AVERAGED_WEIGHTS: Final = "its moving average lacks the earlier weights. Let it resume that from its own checkpoint"
 UNSAVED_TENSORS: Final = "it copies or averages its weights into tensors that were not saved. Keep those in a module"
 ONLY_CHECKPOINT: Final = "it has made no step after its own checkpoint, and so knows only what that has"
+TRAINS_ON_KEPT: Final = (
+    "it trains on a tensor from earlier steps, which the save lacks. To spare that, keep it in an attribute of a module"
+)
 LACKING_FILE: Final = "{} is not what the run has saved. Save it in a folder, and name that with --output"
 
 

@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from functools import partial
+from itertools import count
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary, ref
 
@@ -22,7 +23,7 @@ from ..settings import Settings
 from ..shared.devices import check_not_captured
 from ..shared.evaluations import find_loss
 from ..shared.features import Feature
-from ..shared.torch_internals import count_ranks
+from ..shared.torch_internals import count_ranks, find_rank
 from ..shared.unrecorded import unrecorded
 from ..step.optimizer_calls import ParameterSet
 from ..step.values import EpochProgress
@@ -75,7 +76,8 @@ class Rank:
         self.losses = StepLosses()
         self.micro_batches = MicroBatchTimer(self.clock, unrecorded(lambda: self.backward.loss))
         self.overflows = Overflows(self.backward)
-        self.plateaus = WeakKeyDictionary[Any, None]()
+        self.plateaus = WeakKeyDictionary[Any, int]()
+        self._plateau_numbers = count()
 
         # The machine process
         self._connection: MachineConnection | None = None
@@ -83,6 +85,8 @@ class Rank:
         self._model: RankModel | None = None  # None until the training begins.
         self.saves: UnannouncedSaves | None = None
         self._has_loaded_state = False
+        self.is_sync_in_step = True  # Whether the latest sync point was inside an optimizer step.
+        self.process = ""  # See CommandProcess.name.
         self._empty_steps = 0  # Before the training, with neither a learning rate nor gradients.
 
         # The optimizers
@@ -114,6 +118,7 @@ class Rank:
             shuffle=data.shuffle,
             is_restarted=self.leader.is_restarted,
         )
+        self.own_state.tensors.has_dropped = modules.has_dropped
         self.history = RankHistory(data.controller, self.leader, self.own_state)
         self.past = Past()
 
@@ -129,7 +134,7 @@ class Rank:
         points.CLIP_NORM.set(Feature.RANK, self.gradients.clip)
         points.SCALER_STEP.set(Feature.RANK, self._step_scaler)
         points.NEW_LAMBDA_LR.set(Feature.RANK, self.overflows.add_scheduler)
-        points.NEW_PLATEAU.set(Feature.RANK, self.plateaus.setdefault)
+        points.NEW_PLATEAU.set(Feature.RANK, lambda x: self.plateaus.setdefault(x, next(self._plateau_numbers)))
         if self._settings.options.last_step is not None:
             points.ZERO_GRAD.set(Feature.RANK, self._on_zero_grad)
 
@@ -155,6 +160,16 @@ class Rank:
     def trained_ids(self) -> set[int]:
         """The ``id`` of each tensor that an optimizer has trained, also one that the script has dropped since."""
         return set() if self._model is None else set(self._model.tensors.ids)
+
+    @property
+    def trained_tensors(self) -> Mapping[str, torch.Tensor]:
+        """Those of them that live, by name."""
+        return {} if self._model is None else self._model.tensors.living
+
+    @property
+    def number(self) -> int:
+        """That of this rank. A script may have left its process group by now."""
+        return find_rank() if self._connection is None else self._connection.rank
 
     @property
     def is_training(self) -> bool:
@@ -280,6 +295,8 @@ class Rank:
         points.BEFORE_UPDATE.fire()
         self._calls += 1
         self.add_optimizer(optimizer)
+        if (self._optimizers[optimizer], 0) not in self._parameter_sets.values() and get_worker_info() is None:
+            points.FIRST_UPDATE.fire(optimizer)
         parameters = self._find_parameter_set(optimizer)
         if self._outermost is None:
             self._outermost = optimizer
@@ -456,6 +473,7 @@ class Rank:
 
     def end_training(self, *, has_failed: bool = False) -> None:
         """From now on, the script may exit without counting as lost, unless the training has failed."""
+        points.TRAINING_END.fire()
         if self._connection is not None:
             self._connection.publish_unfinished(self.leader.is_leaving or has_failed)
         if (step := self.leader.find_missed_stop()) is not None and not self._controller.orders.may_save:
@@ -475,6 +493,7 @@ class Rank:
         """Give all machines the same weights. All ranks of the script must call it."""
         if self._outermost is None:
             self.own_state.before_save()
+            points.BEFORE_SAVE.fire()
         if self._model is not None and self._needs_sync_before_save():
             self._model.edits.compare()
             self._sync(self._model, before_save=True)
@@ -493,6 +512,10 @@ class Rank:
         if self.leader.is_leaving and self._controller.all_reduce.is_enabled:
             return False  # It has the weights, and the others have gone on.
         return self._is_linked and self._outermost is None and self._controller.syncs.is_due_before_save
+
+    def wait_for_ranks(self) -> None:
+        if self._connect().ranks > 1:
+            self._are_all_ranks_here()
 
     def _are_all_ranks_here(self) -> bool:
         connection = self._connect()
@@ -519,6 +542,8 @@ class Rank:
     def _sync(self, model: RankModel, *, before_save: bool = False) -> None:
         if not self._controller.syncs.has_synced:
             points.BEFORE_FIRST_SYNC.fire()
+        self.is_sync_in_step = not before_save
+        points.BEFORE_SYNC.fire()
         with self._controller.interruptible(), self.past.syncing():
             self._controller.begin_sync(before_save=before_save)
             self.history.on_sync()
@@ -534,7 +559,7 @@ class Rank:
                 orders = model.sync(
                     arrival,
                     list(self._optimizers),
-                    Companions(self.backward.scaler, list(self.plateaus)),
+                    Companions(self.backward.scaler, list(self.plateaus.items())),
                     is_alone=self._controller.training.is_alone or self._controller.training.is_undivided,
                 )
             self._interval.after_sync(is_full=arrival.needs_full_sync)
@@ -581,4 +606,5 @@ class Rank:
             is_unannounced=is_saving or not controller.syncs.can_admit(before_save=not is_in_step),
             takes_past_after=self.history.known_step if self.own_state.awaits_past else None,
             is_elastic_restart=os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0",
+            process=self.process,
         )

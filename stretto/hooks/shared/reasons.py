@@ -62,6 +62,7 @@ class Cause(Message, Enum):
     UNEQUAL_ENDS = auto()
     EARLIER_LOCAL_STEPS = auto()
     LACKS_STATE = auto()
+    OTHER_TRAINING = auto()
     TOOK_TURNS = auto()
 
     # Why a machine is left out

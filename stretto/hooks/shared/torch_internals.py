@@ -106,6 +106,17 @@ def has_process_group() -> bool:
     return torch.distributed.is_available() and torch.distributed.is_initialized()
 
 
+def is_sharded(module: nn.Module) -> bool:
+    """Return whether FSDP or tensor parallelism has divided its own parameters among the ranks."""
+    return any(type(p).__name__ in ("DTensor", "FlatParameter") for p in module._parameters.values()) or any(
+        kind.__module__.startswith("torch.distributed.fsdp") for kind in type(module).__mro__
+    )
+
+
+def find_rank() -> int:
+    return torch.distributed.get_rank() if has_process_group() else 0
+
+
 def count_ranks() -> int:
     return torch.distributed.get_world_size() if has_process_group() else 1
 
@@ -164,6 +175,11 @@ def outside_dispatcher() -> Iterator[None]:
 def has_hooks(module: nn.Module) -> bool:
     """Return whether a hook sees the outputs of this module, or their gradients."""
     return bool(module._forward_hooks) or has_backward_hooks(module)
+
+
+def list_hooks(module: nn.Module) -> list[Any]:
+    kinds = (module._forward_pre_hooks, module._forward_hooks, module._backward_pre_hooks, module._backward_hooks)
+    return [hook for hooks in kinds for hook in hooks.values()]
 
 
 def has_backward_hooks(module: nn.Module) -> bool:

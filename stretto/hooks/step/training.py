@@ -99,7 +99,7 @@ class ScriptTraining:
     def note_deviation(self, reason: Reason) -> None:
         if reason.replaces(self._deviation):
             self._deviation = reason
-        if reason.cause is Cause.LACKS_STATE:
+        if reason.cause in (Cause.LACKS_STATE, Cause.OTHER_TRAINING):
             self._lack_of_state = self._lack_of_state or reason
 
     def note_turns(self) -> None:

@@ -15,12 +15,15 @@ from stretto.hooks.shared.checkpoints import is_checkpoint_name, list_checkpoint
 class Selection:
     """The checkpoints that a resume needs. Names are relative to the output folder.
 
+    With ``takes_all``, all others count too, as far as they fit.
+
     Attributes:
         outside: the folders of checkpoints that are not in the output folder.
         missed: see :meth:`is_missed`.
     """
 
-    def __init__(self, output: Path, history: TrainingHistory | None) -> None:
+    def __init__(self, output: Path, history: TrainingHistory | None, *, takes_all: bool = False) -> None:
+        self._takes_all = takes_all
         self.outside: list[Path] = []
         self._folders: set[Path] = set()
         self._chosen: set[Path] = set()
@@ -38,7 +41,7 @@ class Selection:
         whole = [path.name for path in paths]
         remembered = {name for at, name in history.checkpoints if at == index}
         needed = {*whole, *remembered}
-        if history.needed is not None:
+        if history.needed is not None and not self._takes_all:
             needed = {*history.needed, *whole[-1:], *(set(whole) - remembered)}  # (a later one may be the best)
         self._folders.add(inner)
         self._chosen |= {inner / name for name in needed.intersection(whole)}

@@ -178,7 +178,7 @@ class BackupSource:
             run=self._place.name,
             number=number,
             host=self._host,
-            global_step=header.state.global_step,
+            global_step=header.total_steps,
             is_complete=header.is_complete,
             resumes=self._launch.resumes,
             begun=self._previous.begun if self._previous else time.time(),
@@ -192,6 +192,7 @@ class BackupSource:
             machines=self._launch.machines,
             folder=self._launch.output,
             command=hash_command(self._launch.command, self._place.name),
+            used=self._place.used_files,
         )
 
     def _split(self, entry: FolderEntry) -> list[tuple[str, int]]:
@@ -244,7 +245,7 @@ class BackupSource:
             return []
         folder = Path(os.path.realpath(os.path.expanduser(self._launch.output_of(header.machine or 0))))
         settled = self._look_between_checkpoints(folder)
-        checkpoints = Selection(folder, header.history)
+        checkpoints = Selection(folder, header.history, takes_all=header.has_attachments)
         self._gaps += [f"it lacks the checkpoints in {one}, which is outside --output" for one in checkpoints.outside]
         stepped = StepNote(self._place).read_last() or 0.0
         found = list(look_at_all(folder, lambda _: True).values()) if settled is None else settled
@@ -252,7 +253,9 @@ class BackupSource:
             self._fit(checkpoints, found, header, budget)
         looks = [look for look in found if checkpoints.is_chosen(look.name) or not checkpoints.find(look.name)]
         others = [look for look in looks if not checkpoints.find(look.name)]
-        unsure = {look.name for look in others if settled is None and look.modified >= stepped * 1e9}
+        # A save of one machine knows the files of its moment, and so recognizes one that is half written.
+        is_doubtful = settled is None and not header.has_attachments
+        unsure = {look.name for look in others if is_doubtful and look.modified >= stepped * 1e9}
         if unsure:
             self._gaps.append(f"it lacks the latest {name_some(unsure)}, which the script may not have written in full")
         kept = {name for name in self._known if name in unsure or checkpoints.is_missed(name)}

@@ -50,6 +50,7 @@ class Backup(Struct, frozen=True, kw_only=True):
         pieces: the digests and sizes of the pieces in which a large file is stored, by its digest.
         gaps: sentences about what it lacks.
         lacking: the checkpoints that its state counts on and that it lacks, relative to the output folder.
+        used: the checksums of the modules and small files that its command has used.
         options, machines, folder, command: what a resume must know. See :func:`hash_command`.
     """
 
@@ -71,6 +72,7 @@ class Backup(Struct, frozen=True, kw_only=True):
     machines: int
     folder: str
     command: str
+    used: dict[str, str] = {}
 
     @property
     def worth(self) -> Worth:

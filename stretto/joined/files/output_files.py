@@ -34,7 +34,7 @@ Listing: TypeAlias = dict[bytes, Stamp]
 def list_files(folder: Path) -> Listing:
     """Return all entries but the folders. No link is followed."""
     found = {}
-    for path in _walk(folder):
+    for path in walk(folder):
         with suppress(OSError):
             if not stat.S_ISDIR((status := path.lstat()).st_mode):
                 found[os.fsencode(path.relative_to(folder))] = Stamp(status.st_size, status.st_mtime_ns)
@@ -44,7 +44,7 @@ def list_files(folder: Path) -> Listing:
 def list_empty_folders(folder: Path) -> frozenset[bytes]:
     """Return the folders that no file implies, and ``.`` if the folder exists. A script may rely on them."""
     empty = {b"."} if os.path.isdir(folder) else set()
-    for path in _walk(folder):
+    for path in walk(folder):
         with suppress(OSError):
             if not path.is_symlink() and not os.listdir(path):
                 empty.add(os.fsencode(path.relative_to(folder)))
@@ -56,7 +56,7 @@ def in_both(one: Listing, other: Listing) -> set[bytes]:
     return {name for name, _ in one.items() & other.items()}
 
 
-def _walk(folder: Path) -> Iterator[Path]:
+def walk(folder: Path) -> Iterator[Path]:
     for parent, folders, names in os.walk(folder):
         folders[:] = [name for name in folders if not name.startswith(OWN)]
         yield from (Path(parent, name) for name in (*folders, *names) if not name.startswith(OWN))
@@ -131,8 +131,8 @@ def archive_beside(folder: Path) -> Path:
 
 
 def look_at_all(folder: Path, is_wanted: Callable[[bytes], bool]) -> dict[bytes, Look]:
-    paths = {path.relative_to(folder): path for path in _walk(folder)}
-    paths |= {ARCHIVE / path.relative_to(archive_beside(folder)): path for path in _walk(archive_beside(folder))}
+    paths = {path.relative_to(folder): path for path in walk(folder)}
+    paths |= {ARCHIVE / path.relative_to(archive_beside(folder)): path for path in walk(archive_beside(folder))}
     found = {}
     for inner, path in paths.items():
         name = os.fsencode(inner)

@@ -13,7 +13,7 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from msgspec.structs import replace
@@ -58,6 +58,7 @@ class _Save:
     step: int
     run: str
     where: str
+    used: dict[str, str] = field(default_factory=dict, compare=False)
 
     def __str__(self) -> str:
         return f"step {self.step:,} is saved {self.where}"
@@ -164,7 +165,7 @@ class _Search:
             self._remarks.insert(0, f"another job is training {former.name} with this command, so a new run begins")
             return None
         save = max(self._find_saves(former), default=None)
-        changed = ", ".join(self._find_changes(former.files))
+        changed = ", ".join(sorted({*self._find_changes(former.files), *changed_files(save.used if save else {})}))
         if save and not (former.is_stopped or changed):
             return save
         if save:
@@ -246,7 +247,7 @@ class _Search:
         if self._launch.is_invited:
             yield from _find_on_disk(names)
         elif backup := find_at_home(names):
-            yield _Save(backup.global_step, former.name, AT_HOME)
+            yield _Save(backup.global_step, former.name, AT_HOME, backup.used)
         elif former.known is not None and place_of(former.known.hosts[0]) in self._places:
             _, step = Hosts(former.known, self._ssh).ask(0, AskWorth(names), Worth)
             if step > 0:
@@ -262,7 +263,7 @@ class _Search:
         except StrettoError as e:
             self.problem = str(e)
             return None
-        return None if backup is None else _Save(backup.global_step, backup.run, f"in {redact(url)}")
+        return None if backup is None else _Save(backup.global_step, backup.run, f"in {redact(url)}", backup.used)
 
 
 def _from_copy(run: Run, in_bucket: Former | None) -> Former:
@@ -282,7 +283,7 @@ def _find_on_disk(names: Sequence[str]) -> Iterator[_Save]:
     for folder in (RunFolder(name, 0) for name in names):
         if folder.has_saved_state:
             try:
-                yield _Save(read_header(folder.saved_state).state.global_step, folder.name, AT_HOME)
+                yield _Save(read_header(folder.saved_state).total_steps, folder.name, AT_HOME, folder.used_files)
             except OSError as e:
                 say(f"the saved state of {folder.name} is of no use: {e}")
 

@@ -204,7 +204,7 @@ class _Search:
                 yield _Work(run.name, launch, max(steps, default=None), f"in {redact(url)}")
         for folder in host_folders(run.name).values():
             with suppress(OSError):
-                step = read_header(folder.saved_state).state.global_step
+                step = read_header(folder.saved_state).total_steps
                 yield _Work(run.name, launch, step, AT_HOME, is_backup=False)
         if not run.is_invited and run.outcome is not None and run.outcome.kind == "stopped":
             yield _Work(run.name, launch, None, "on its hosts", is_backup=False)

@@ -167,12 +167,13 @@ class MachineBackup:
                 self._check_age()
             now = time.time()
             script = self._host.script
-            if script is not None and self._has_led_last:
+            is_rewound = script is not None and script.is_rewound
+            if script is not None and self._has_led_last and not is_rewound:
                 if (step := script.global_step) > last:
                     self._note.write(seen_at)
                 last = step
                 seen_at = now
-            if is_closed or not self._leads or script is None or script.exit_code is not None:
+            if is_closed or is_rewound or not self._leads or script is None or script.exit_code is not None:
                 self._note.end()
 
     def _check_age(self) -> None:

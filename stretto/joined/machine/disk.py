@@ -55,6 +55,8 @@ _KEEP_SECONDS: Final = 600.0
 """While its script is away, a machine keeps its last complete state this long. Then it saves the weights alone."""
 _STOP_SECONDS: Final = 10.0
 """A preemption may give only half a minute, and the backup needs some of that."""
+_KILLED: Final = 128
+"""A signal ends a script with a higher exit code."""
 _FEW_WEIGHTS: Final = 1 << 20
 """A copy of so many takes no longer than the rest of a round."""
 _RECENT_COPIES: Final = 3
@@ -97,7 +99,7 @@ class ThisDisk(Disk):
         self._is_finished = False
         self._leads = False
         self._is_training = False
-        self._kept = ScriptState(group.label, memory, on_disk)
+        self._kept = ScriptState(group.label, memory, on_disk, host.continuation)
         self._kept_at = -math.inf
         self._found: SavedRun | None = None
         self._resume_source: Status | None = None
@@ -106,6 +108,8 @@ class ThisDisk(Disk):
         self._saver = (
             Saver(self._folder.saved_state, self._snapshot_if_better, self._estimate_copy) if self._folder else None
         )
+        if self._saver is not None:
+            self._saver.after_write = host.continuation.note_save
         self._result = MachineResult(launch, host, group, self._folder, self._say)
         self._backup = MachineBackup(launch, host, self._folder) if self._folder else None
         self._names: dict[str, str] = {}
@@ -125,6 +129,16 @@ class ThisDisk(Disk):
         if self._backup is not None:
             self._backup.close(saves=saves)
         self._host.keep_first_start()
+        script = self._host.script
+        is_interrupted = self.is_stopping or (script is not None and (script.exit_code or 0) > _KILLED)
+        if self._folder is None or not (saves and (is_interrupted or self._has_save)):
+            self._host.continuation.remove_journal()
+        self._host.continuation.close()
+
+    @property
+    def _has_save(self) -> bool:
+        """A run that continues another one has that one's at first."""
+        return self._folder is not None and (self._folder.has_saved_state or bool(self._launch.resumes))
 
     def wait_for_copy(self) -> None:
         """Before a stop, let the only script of a run end its step and hand over its state. Another thread calls it."""
@@ -227,7 +241,7 @@ class ThisDisk(Disk):
             return None
         is_training = self._kept.has_skipped and not state.of(self._machine).is_behind
         is_recent = is_training or time.monotonic() - self._kept_at < _KEEP_SECONDS
-        return None if is_recent and self._folder is not None and self._folder.has_saved_state else saved
+        return None if is_recent and self._has_save else saved
 
     def on_statuses(self, statuses: Sequence[Status], state: RunState) -> None:
         self._machine = next(s.machine for s in statuses if s.label == self._group.label)
@@ -265,6 +279,21 @@ class ThisDisk(Disk):
             self._kept.skip_optimizer()
         elif sync_mode_of(self._model.config, state).is_synchronous:
             self._kept.keep_optimizer(script, state.global_step)
+            self._note_used_files()
+
+    def _note_used_files(self) -> None:
+        if self._folder is not None:
+            self._folder.used_files = self._host.continuation.used_files
+
+    def forget_training(self, finished_process: str) -> None:
+        with self._changing:
+            self.advance(RunState)
+            self._model.forget()
+            self._names = {}
+            self._host.saved_buffers = {}
+            self.record = Record()
+            self._kept.history = self._kept.optimizer = None
+            self._host.continuation.forget_training(finished_process)
 
     @property
     def history(self) -> TrainingHistory | None:
@@ -304,6 +333,7 @@ class ThisDisk(Disk):
                 )
             self._result.begin()
             return None
+        self._unpack(self._found)
         header = self._found.header
         division = division_of(header.config)
         division.check_resize(self._launch.machines)
@@ -333,7 +363,14 @@ class ThisDisk(Disk):
         if self._trainer is not None:
             self._resume_source = self._find_files_of_copy(own)
         self._found = fetch_saved(self._group, own, self._on_disk)
-        return None if self._found is None else self._describe(self._found.header)
+        if self._found is None:
+            return None
+        self._unpack(self._found)
+        return self._describe(self._found.header)
+
+    def _unpack(self, saved: SavedRun) -> None:
+        self._host.continuation.unpack(saved.optimizer_state())
+        self._note_used_files()
 
     def _find_files_of_copy(self, own: SavedRun | None) -> Status | None:
         """Return the machine with the best copy, whose files belong to it; None if this one's is as good."""
@@ -454,6 +491,7 @@ class ThisDisk(Disk):
 
     def deliver(self, holders: Sequence[Status], machine: int | None, state: RunState) -> bool:
         is_spare = state.use.trainer not in (None, machine)
+        self._host.continuation.remove_journal()
         if self._copies is not None:
             self._copies.close()
         if self._model.skipped_rounds:

@@ -22,17 +22,31 @@ from stretto.joined.machine.command import names_machine
 from stretto.joined.result.places import folder_of
 
 
+def find_root(launch: Launch, machine: int) -> Path:
+    return folder_of(launch, machine).resolve() if launch.output else Path.cwd()
+
+
+def find_home(launch: Launch, root: Path) -> Path:
+    """Return a folder outside the output, which the script may delete, but on its disk, where a link saves a copy."""
+    return _find_writable([root.parent, Path.cwd()] if launch.output else [root])
+
+
 def open_undo_log(
-    launch: Launch, machine: int, *, is_restart: bool, is_dry_run: bool, may_start_again: bool = False
+    launch: Launch,
+    machine: int,
+    *,
+    is_restart: bool,
+    is_dry_run: bool,
+    may_start_again: bool = False,
+    is_only_copy: bool = False,
 ) -> UndoLog:
     """Return the log for the next start of the command.
 
     Raises:
         DataError: the originals in a log that a power cut has left cannot be moved.
     """
-    root = folder_of(launch, machine).resolve() if launch.output else Path.cwd()
-    # Outside the output folder, which the script may delete, but on its disk, where a hard link saves the copy.
-    parent = _find_writable([root.parent, Path.cwd()] if launch.output else [root])
+    root = find_root(launch, machine)
+    parent = find_home(launch, root)
     name = zlib.crc32(ascii((launch.command, root, machine, is_dry_run)).encode())
     has_room_beside = launch.output and parent == root.parent and not os.path.ismount(root)
     archive = archive_beside(root) if has_room_beside else root / ARCHIVE
@@ -45,7 +59,7 @@ def open_undo_log(
         is_needed_at_once=is_restart or is_dry_run,
         lists_new_files=may_start_again or is_dry_run,
         started=time.time(),
-        sharing=_find_sharing(launch, machine, is_restart=is_restart),
+        sharing=None if is_only_copy else _find_sharing(launch, machine, is_restart=is_restart),
     )
     log = UndoLog(config)
     try:

@@ -20,6 +20,7 @@ from stretto.hooks.messages.rounds import Buffer
 from stretto.joined.launch import Launch
 from stretto.joined.machine import working_folder
 from stretto.joined.machine.command import names_machine
+from stretto.joined.machine.continuation import Continuation
 from stretto.joined.machine.earlier_files import remove_unused_folders, set_aside
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.script import RunningScript
@@ -30,6 +31,7 @@ from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.shares import Speed
 from stretto.joined.protocol.status import State, Status
+from stretto.launch.hosts.run_folder import RUN_VARIABLE, SCRIPT_FOLDER, RunFolder
 from stretto.launch.roles import Role, RoleFile
 from stretto.monitoring.overview import Overview
 
@@ -56,6 +58,9 @@ class ThisHost:
         self.name = socket.gethostname() if launch.gpus is None else ""
         self.mark = ""
         self.script: RunningScript | None = None
+        run = os.environ.get(RUN_VARIABLE)
+        own = RunFolder(run, label).path if run else Path(os.environ["STRETTO_STATE"], f"machine-{label}")
+        self.continuation = Continuation(launch, own / SCRIPT_FOLDER)
         self.saved_buffers: dict[str, Buffer] = {}
         self.speaks_for_all = launch.is_invited
         self._role = Role()
@@ -105,7 +110,7 @@ class ThisHost:
     def start_script(self, machine: int, config: RunConfig, briefing: Briefing) -> RunningScript:
         if self.speaks_for_all and config.machines > 1:
             report(Detail(f"this is machine {machine} of machines 0 to {config.machines - 1}"))
-        if not (config.stages or self.mark):
+        if config.machines > 1 and not (config.stages or self.mark):
             self.mark = working_folder.put_mark()
         if config.stages and briefing.has_begun:
             self._keep_run(machine, config)
@@ -116,6 +121,7 @@ class ThisHost:
             machine,
             self._memory,
             briefing,
+            continuation=self.continuation,
             leads=self._role.is_shown,
             failed_at=reached,
             predecessors=0 if self.script is None else self.script.predecessors + bool(self.script.exit_code),
@@ -133,6 +139,8 @@ class ThisHost:
         """Clear the way for a new start. What the set-up has created may be a download, and stays at first."""
         if (script := self.script) is None:
             return
+        if not self.continuation.has_earlier_trainings:
+            self.continuation.remove_journal()
         self._files_of_set_up += script.files_of_set_up
         set_aside(script.undo_log, script.files_of_training, since=self._started)
         if with_set_up:

@@ -111,6 +111,11 @@ class SharedMemory:
         for memory in self._of_slots:
             discard_pages(memory)
 
+    def forget_slots(self) -> None:
+        self.release_slots()
+        self._of_slots = []
+        self.offsets.clear()
+
     def grow_for_gradients(self, nbytes: int, former: int = 0) -> int:
         """Return the offset of a new place for gradients, which replaces the one at the ``former`` offset."""
         if former in self._of_gradients:

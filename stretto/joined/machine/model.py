@@ -199,6 +199,15 @@ class Model:
         self.keep_written()
         self.park()
 
+    def forget(self) -> None:
+        """Drop all slots. Only a run without local steps can."""
+        self._memory.forget_slots()
+        self._parked.clear()
+        for held in (self.slots, self._parameters, self._blocks):
+            held.clear()
+        self._stages = self.skipped_rounds = 0
+        self.publish(replace(self.config, stages=[], unequalized=(), frozen=b"", division="", shape=""))
+
     # A machine that joins a run in progress
 
     def join(self) -> None:
@@ -299,11 +308,11 @@ class Model:
         self.has_local_steps = not sync_mode_of(header.config, header.state).is_synchronous
         self.publish(replace(header.config, strategy=header.strategy) if header.config.is_default else header.config)
         self.unpark()
-        for index, slots in enumerate(header.config.stages):
+        for slots in header.config.stages:
             self._allocate(slots)
             for slot in slots:
                 torch.cat([x.reshape(-1) for x in weights.pop(slot)], out=self.slots[slot].view(-1))
-            if not index:
+            if not self._has_begun:
                 self._begin()
         if not self.has_local_steps:
             self._parked.copy_from(self._parameters.values())
@@ -359,7 +368,7 @@ class Model:
         if not config.stages:
             strategy = config.strategy or strategy
         self.publish(replace(config, strategy=strategy, stages=[*config.stages, list(slots)]))
-        if not config.stages:
+        if not self._has_begun:
             self._begin()
         if not self.has_local_steps:
             self._start_from(set(slots))

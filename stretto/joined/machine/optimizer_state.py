@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
-from stretto.hooks.messages.rounds import StateTensor
-from stretto.hooks.script.optimizers.transfer import SAVED_STEP
+from stretto.hooks.messages.rounds import ATTACHMENT, StateTensor
+from stretto.hooks.script.optimizers.transfer import SAVED_STEP, drop_finished
 from stretto.joined.machine.disk_tensors import DiskTensors
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.ports import Script
@@ -31,12 +31,13 @@ def copy_to(script: Script, memory: SharedMemory, state: OptimizerState) -> bool
     """Return whether the waiting script has exactly this state afterward."""
     script.list_optimizer_state()
     tensors = {x.name: tensor for x, tensor in zip(state.entries, state.tensors, strict=True)}
-    for offsets, views in _lay_out(state.entries, memory):
+    entries = [x for x in state.entries if not x.name.startswith(ATTACHMENT)]
+    for offsets, views in _lay_out(entries, memory):
         for name, view in views.items():
             view.copy_(tensors[name])
         script.copy_state(offsets, writes=False)
-    expected = {x for x in state.entries if not x.name.endswith(SAVED_STEP)}  # (earlier releases have saved that)
-    return are_alike(script.list_optimizer_state(), expected) and script.is_waiting
+    expected = {x for x in entries if not x.name.endswith(SAVED_STEP)}  # (earlier releases have saved that)
+    return are_alike(*drop_finished(expected, set(script.list_optimizer_state()))) and script.is_waiting
 
 
 def _lay_out(

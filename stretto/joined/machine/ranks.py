@@ -30,8 +30,8 @@ _QUESTION_SECONDS: Final = 30.0
 """The same for a question. The ranks that have asked then follow their own wishes."""
 _CREDENTIALS: Final = struct.Struct("3i")
 _SECOND_TRAINING: Final = (
-    "a second training has begun in this command, and stretto join links only one; start each training with its own "
-    "stretto join"
+    "a second training has begun in this command. Only a run of one machine can have several, each in a Python process "
+    "that starts when the one before has ended; start each training with its own stretto join"
 )
 
 
@@ -50,6 +50,7 @@ class Ranks:
     def __init__(self, memory_file: int) -> None:
         self.address = f"stretto-join-{secrets.token_hex(16)}"
         self.have_ended = False
+        self._process = ""
         self._memory_file = memory_file
         self._listener = socket.socket(socket.AF_UNIX)
         self._listener.bind(f"\0{self.address}")
@@ -175,6 +176,7 @@ class Ranks:
             self._connections[connection] = arrival.rank
             self._arrivals[arrival.rank] = arrival
             self.have_ended = False
+            self._process = arrival.process if isinstance(arrival, Arrival) else self._process
 
     def _has_trained(self, gradients: Gradients) -> bool:
         """Whether another process has been this rank."""
@@ -182,7 +184,8 @@ class Ranks:
 
     def _admits(self, arrival: Arrival) -> bool:
         is_taken = arrival.rank in self._connections.values()
-        return not is_taken and (not self.have_ended or arrival.is_elastic_restart)
+        is_next = arrival.process not in ("", self._process)
+        return not is_taken and (not self.have_ended or arrival.is_elastic_restart or is_next)
 
     def _drop(self, connection: Connection) -> None:
         connection.close()

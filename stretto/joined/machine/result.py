@@ -106,6 +106,8 @@ class MachineResult:
 
     def _wait_for_step(self) -> None:
         if (script := self._host.script) is not None:
+            while script.is_rewound and not script.has_exited:
+                time.sleep(0.05)
             global_step = script.global_step
             while (
                 script.state in ("stepping", "ending") and script.global_step == global_step and not script.has_exited

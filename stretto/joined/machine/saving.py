@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 import os
+import shutil
 import threading
 import time
 from collections.abc import Callable
@@ -22,7 +23,7 @@ from stretto.checkpoint import checksum
 from stretto.core.logging import logger
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.saved.run import SavedRun, write_run
-from stretto.launch.hosts.run_folder import SAVE_REQUEST
+from stretto.launch.hosts.run_folder import SAVE_REQUEST, SCRIPT_FOLDER
 
 _POLL_SECONDS: Final = 0.25
 _MIN_SECONDS: Final = 1.0
@@ -68,6 +69,7 @@ class Saver:
 
     Attributes:
         former: a file that is removed once this one is written.
+        after_write: is called after each attempt.
     """
 
     def __init__(
@@ -78,6 +80,7 @@ class Saver:
         self._snapshot = snapshot
         self._estimate_copy = estimate_copy
         self.former: Path | None = None
+        self.after_write: Callable[[], None] = lambda: None
         self._weights = threading.Lock()
         self._file = threading.Lock()
         self._closed = threading.Event()
@@ -170,6 +173,7 @@ class Saver:
             write_run(self._path, saved, on_read)
             if self.former not in (None, self._path):
                 self.former.unlink(missing_ok=True)
+                shutil.rmtree(self.former.with_name(SCRIPT_FOLDER), ignore_errors=True)
             self._saved = saved.header.state
             self._has_failed = False
         except OSError as e:
@@ -179,3 +183,4 @@ class Saver:
                     f"again; make room for {sum(x.nbytes for x in saved.tensors) / 1e6:,.1f} MB"
                 )
             self._has_failed = True
+        self.after_write()

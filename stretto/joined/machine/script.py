@@ -38,6 +38,7 @@ from stretto.hooks.shared.tiles import Precision
 from stretto.joined.launch import Launch
 from stretto.joined.machine import working_folder
 from stretto.joined.machine.command import Command, find_free_port
+from stretto.joined.machine.continuation import Continuation
 from stretto.joined.machine.earlier_files import close_undo_log, open_undo_log
 from stretto.joined.machine.life_cycle import LifeCycle
 from stretto.joined.machine.local_files import CopyFiles
@@ -90,12 +91,14 @@ class RunningScript:
         memory: SharedMemory,
         briefing: Briefing,
         *,
+        continuation: Continuation | None = None,
         is_dry_run: bool = False,
         leads: bool = False,
         failed_at: int = 0,
         predecessors: int = 0,
     ) -> None:
         self.predecessors = predecessors
+        self._continuation = continuation
         self._failed_at = failed_at
         self._leads = leads
         self._is_dry_run = is_dry_run
@@ -132,10 +135,14 @@ class RunningScript:
         if self._is_dry_run:
             settings = replace(settings, is_dry_run=True, fractions=(1.0,))
         self._memory.reset_steps()
+        if self._continuation is not None and (self._launch.machines == 1 or self.config.may_train_alone):
+            resume = self._continuation.prepare(self.machine, self.config.options.seed, is_alone=self.briefing.is_alone)
+            settings = replace(settings, resume=resume)
         self.undo_log = open_undo_log(
             self._launch,
             self.machine,
-            is_restart=self.briefing.has_begun,
+            is_restart=self.briefing.has_begun and not self.is_rewound,
+            is_only_copy=self.is_rewound or self._launch.machines == 1,
             is_dry_run=self._is_dry_run,
             may_start_again=self.config.options.divide == "auto" and not self.config.division,
         )
@@ -153,7 +160,17 @@ class RunningScript:
         self.record: RecordPiece | None = None
         self._adopted: TrainingHistory | None = None
         self._effort = Effort()
+        self._process = ""
         self.report: Report | None = None
+
+    @property
+    def is_rewound(self) -> bool:
+        """Whether the run's files are hidden while it replays. Any thread may ask."""
+        return self._continuation is not None and self._continuation.is_rewound
+
+    @property
+    def reason_to_train_again(self) -> str:
+        return "" if self._continuation is None or self._is_terminated else self._continuation.read_request()
 
     def set_leading(self, leads: bool) -> None:
         """Say whether the paths that all copies of ``--local`` write show the files of this one."""
@@ -257,7 +274,9 @@ class RunningScript:
         if self.report is not None:  # (a rank has ended while it waited)
             self.report = None
             self._memory.reset_steps(has_stepped=True)
-        if (code := self._command.exit_code) is not None:
+        if self._ranks.have_ended and self.reason_to_train_again:  # (a shell script would go on)
+            self._kill(os.EX_TEMPFAIL)
+        elif (code := self._command.exit_code) is not None:
             if self._memory.pop_unfinished() and not code:
                 logger.warning(
                     f"the script of machine {self.machine} has left its training in step {self.global_step:,}, as "
@@ -285,8 +304,15 @@ class RunningScript:
         first = arrivals[0]
         self._has_micro_batches = first.data.recipe.micro_batches > 1
         found = find_slots(arrivals)
+        finished = ""
         if is_first := bool(first.frozen):
             self._holders.clear()
+            finished = self._process if self._process != first.process else ""
+            self._process = first.process
+        if finished:
+            self.names = {}
+            self.buffers = {}
+            self._step_seconds.clear()
         self._holders |= {slot: ranks for slot, (_, ranks) in found.items()}
         self._global_step = max(arrival.global_step for arrival in arrivals)
         self.names = self.names | {place: name for arrival in arrivals for place, name in arrival.names.items()}
@@ -336,7 +362,8 @@ class RunningScript:
             work=first.work,
             whole_seconds=first.whole_seconds,
             parts=first.parts,
-            deviation=first.deviation,
+            deviation=next((arrival.deviation for arrival in arrivals if arrival.deviation), None),
+            finished_process=finished,
             hides_gradients=any(arrival.hides_gradients for arrival in arrivals),
             former_machines=working_folder.load_machines() if is_first else 0,
         )
@@ -547,6 +574,8 @@ class RunningScript:
     def _close_undo_log(self, *, had_nothing_to_train: bool = False) -> None:
         if self.exit_code != 0 and self.files is not None:
             self.files.discard()
+        if self._continuation is not None:
+            self._continuation.put_back()
         of_set_up, of_training = NewFiles(self.undo_log.config.folder).read()
         self.files_of_set_up += of_set_up
         self.files_of_training += of_training

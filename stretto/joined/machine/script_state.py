@@ -10,6 +10,7 @@ from stretto.hooks.messages.leader import TrainingHistory
 from stretto.hooks.shared.checkpoints import list_whole
 from stretto.joined.machine import optimizer_state
 from stretto.joined.machine.checkpoints import Checkpoints, take_from
+from stretto.joined.machine.continuation import Continuation
 from stretto.joined.machine.disk_tensors import DiskTensors
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.script import RunningScript
@@ -26,7 +27,8 @@ class ScriptState:
         has_skipped: whether the last round has copied no optimizer state.
     """
 
-    def __init__(self, label: int, memory: SharedMemory, disk: DiskTensors) -> None:
+    def __init__(self, label: int, memory: SharedMemory, disk: DiskTensors, continuation: Continuation) -> None:
+        self._continuation = continuation
         self._label = label
         self._memory = memory
         self._disk = disk
@@ -68,6 +70,10 @@ class ScriptState:
     def restore_history(self, script: Script, history: TrainingHistory) -> None:
         """Each start of a script may choose new folders, as Lightning does with its versions."""
         own = script.history
+        if self._continuation.is_rewound:  # The script gets its files when it arrives at the save.
+            files = history.own and replace(history.own, files=())
+            script.adopt_history(replace(history, checkpoints=frozenset(), removed=frozenset(), own=files))
+            return
         if own is not None and own.training == history.training:
             for index, (former, folder) in enumerate(zip(self.folders, own.folders, strict=False)):
                 for name in (name for at, name in history.checkpoints if at == index):
@@ -103,7 +109,16 @@ class ScriptState:
         return replace(self.history or past, training=past.training, global_step=past.global_step, own=past.own)
 
     def copy_ahead(self, script: Script) -> None:
-        self._ahead = optimizer_state.copy_from(script, self._memory, self._disk, script.global_step)
+        self._ahead = self._copy_optimizer(script, script.global_step)
+
+    def _copy_optimizer(self, script: Script, global_step: int) -> OptimizerState | None:
+        state = optimizer_state.copy_from(script, self._memory, self._disk, global_step)
+        if state is None or not script.briefing.is_alone:
+            return state
+        attached = self._continuation.pack()
+        return OptimizerState(
+            global_step, [*state.entries, *(x for x, _ in attached)], [*state.tensors, *(x for _, x in attached)]
+        )
 
     def keep_optimizer(self, script: Script, global_step: int) -> None:
         ahead = self._ahead
@@ -114,7 +129,7 @@ class ScriptState:
         elif script.is_waiting:
             self.has_skipped = False
             self.optimizer = self.optimizer_at(global_step)  # (to free the space of an earlier one first)
-            self.optimizer = optimizer_state.copy_from(script, self._memory, self._disk, global_step) or self.optimizer
+            self.optimizer = self._copy_optimizer(script, global_step) or self.optimizer
 
     def skip_optimizer(self) -> None:
         """The round has not copied the weights, so the optimizer state stays that of the earlier ones."""

@@ -167,7 +167,7 @@ def find_final(statuses: Sequence[Status], state: RunState) -> Status | None:
 def compare_ends(statuses: Sequence[Status], state: RunState) -> RunState:
     """Return the state at the end of the run. Loops that have stopped in different steps did not decide as one does."""
     is_exact = (state.all_reduce.step or state.use.trainer is not None) and state.all_reduce.until is None
-    has_claim = state.sharing.has_own_loop and is_exact
+    has_claim = (state.sharing.has_own_loop or state.use.trainer is not None) and is_exact
     if not has_claim or (final := find_final(statuses, state)) is None:
         return state
     if final.has_false_past:

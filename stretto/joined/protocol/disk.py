@@ -56,6 +56,9 @@ class Disk:
     def settle_saved(self, *, loads: bool) -> None:
         """Make its weights those of the run, or forget it. All machines call it."""
 
+    def forget_training(self, finished_process: str) -> None:
+        """Drop the weights and the state of the script. Unless a process has finished, that trains again."""
+
     def on_statuses(self, statuses: Sequence[Status], state: RunState) -> None:
         """Note which machines lead and train."""
 

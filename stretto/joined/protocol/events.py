@@ -71,6 +71,10 @@ class TrainingDiscarded(NamedTuple):
     """All commands start again, and nothing of their first steps counts."""
 
 
+class TrainingLeft(NamedTuple):
+    """The machine that trains alone begins a training with other weights, or begins its training again."""
+
+
 class UseUpdated(NamedTuple):
     use: MachineUse
 
@@ -251,6 +255,7 @@ _ReplicaChange: TypeAlias = (
     | CommandsRestarted
     | DiscardLimitSet
     | TrainingDiscarded
+    | TrainingLeft
     | UseUpdated
     | TrainerChosen
 )
@@ -324,6 +329,9 @@ def _change_replicas(state: RunState, event: _ReplicaChange) -> RunState:
             return replace(state, discard_limit=step)
         case TrainingDiscarded():
             return RunState(delay=state.delay)
+        case TrainingLeft():
+            use = MachineUse(trainer=state.use.trainer, is_undivided=True)
+            return RunState(delay=state.delay, earlier_steps=state.earlier_steps + state.global_step, use=use)
         case OptimizerStateRestored(number):
             return replace(state, restored_round=number)
         case UseUpdated(use):
@@ -347,7 +355,9 @@ def _choose_trainer(state: RunState, machine: int) -> RunState:
 
 
 def _begin_again(state: RunState) -> RunState:
-    fresh = RunState(delay=state.delay, decisions=state.decisions, values=state.values)
+    fresh = RunState(
+        delay=state.delay, earlier_steps=state.earlier_steps, decisions=state.decisions, values=state.values
+    )
     fresh = replace(fresh, use=state.use if state.use.trainer is not None else MachineUse())
     if not state.has_begun:
         return fresh

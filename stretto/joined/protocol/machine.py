@@ -205,6 +205,8 @@ class Machine:
         Raises:
             StrettoError: a command has ended before the first round.
         """
+        if self._leaves_training(statuses):
+            return True
         if blamed := retries.find_blamed(self._weights.config, self.state, statuses):
             self._retry_without(blamed, keeps_progress=not retries.have_failed_at_once(self.state, statuses))
             return True
@@ -219,6 +221,22 @@ class Machine:
             self.state = apply(self.state, events.CommandsRestarted())
             return True
         return self._replaces_trainer(statuses)
+
+    def _leaves_training(self, statuses: Sequence[Status]) -> bool:
+        """Return whether the command has begun its next training, or must begin its present one again."""
+        finished = next((s.report.finished_process for s in statuses if s.report and self.state.round), "")
+        reason = next(filter(None, (status.reason_to_train_again for status in statuses)), "")
+        if not (finished or reason):
+            return False
+        if self.state.use.trainer is None:
+            raise UsageError("machines that share their steps cannot begin another training; give that its own run")
+        if reason:
+            self._say(f"the training begins again after {self.state.global_step:,} steps, because {reason}")
+            self._close_script()
+        self._disk.forget_training(finished)
+        self._begin_reports_anew()
+        self.state = apply(self.state, events.TrainingLeft())
+        return True
 
     def _retry_without(self, shortcuts: frozenset[str], *, keeps_progress: bool) -> None:
         config = self._weights.config
@@ -263,6 +281,9 @@ class Machine:
         self._host.discard_first_start()
         self._disk.advance(RunState)
         self._disk.adopt(Extras({}, {}))
+        self._begin_reports_anew()
+
+    def _begin_reports_anew(self) -> None:
         self._notices = Notices(self._say)
         self._progress = Progress(self._host.now, self._host.show)
         self._rounds = Rounds(self._host, self._group, self._weights, self._notices)

@@ -105,6 +105,7 @@ class RunState(Struct, frozen=True, kw_only=True):
     Attributes:
         round: the number of rounds in which a script took part.
         global_step: the step of the furthest script.
+        earlier_steps: those of the command's earlier processes, and those that were discarded.
         leader: the machine whose script decides the learning rates and the end, and whose files are the result.
         rates: the learning rates of the leader, or of the furthest script while the leader lags.
         has_old_rates: whether that script was missing from the last round.
@@ -134,6 +135,7 @@ class RunState(Struct, frozen=True, kw_only=True):
 
     round: int = 0
     global_step: int = 0
+    earlier_steps: int = 0
     leader: int | None = None
     rates: Rates = {}
     has_old_rates: bool = False

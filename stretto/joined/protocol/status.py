@@ -88,6 +88,7 @@ class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
     parts: StepParts | None = None
     hides_gradients: bool = False
     deviation: Reason | None = None
+    finished_process: str = ""
 
     @property
     def initial_checksums(self) -> list[int]:
@@ -117,6 +118,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
         has_false_past: whether its script has fast-forwarded, and has not got all that it knew before.
         suspects: if its script has failed, the shortcuts that it had come to.
         may_restart: whether its script has failed in a way that need not repeat.
+        reason_to_train_again: why its script has failed, if a replay cannot give it what it trains on.
         record_end: how far it has the record of the script's reads; None once that is full.
         checksum: that of the model with which its script has ended; 0 if that is not known.
         folder: in which its script has run, if that has finished.
@@ -150,6 +152,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
     has_false_past: bool = False
     suspects: frozenset[str] = frozenset()
     may_restart: bool = False
+    reason_to_train_again: str = ""
     record_end: int | None = -1
     checksum: int = 0
     folder: str = ""

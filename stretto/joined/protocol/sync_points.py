@@ -106,6 +106,7 @@ class SyncPoints:
         status = replace(status, gradients=script.gradients, question=script.question)
         if script.state == "failed":
             status = replace(status, suspects=script.suspects, may_restart=script.may_have_successor)
+            status = replace(status, reason_to_train_again=script.reason_to_train_again)
         if script.state == "finished":
             is_shared = self._has_shared_weights and not script.has_stepped
             status = replace(status, state_of_script=self._state_of_script, has_shared_weights=is_shared)

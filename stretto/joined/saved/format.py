@@ -212,6 +212,7 @@ class SavedState(Struct):
     sharing: SavedSharing = SavedSharing()
     all_reduce: SavedAllReduce = field(default=SavedAllReduce(), name="sums")
     use: SavedMachineUse = SavedMachineUse()
+    earlier_steps: int = 0
 
 
 class SavedStateTensor(Struct):

@@ -13,7 +13,7 @@ from msgspec import Struct
 from stretto.core.decoding import decode_json
 from stretto.hooks.messages.data import Reading
 from stretto.hooks.messages.leader import CallbackFile, Decision, OwnHistory, RecordPiece, TrainingHistory
-from stretto.hooks.messages.rounds import Buffer, StateTensor
+from stretto.hooks.messages.rounds import ATTACHMENT, Buffer, StateTensor
 from stretto.hooks.shared.assignments import Assignment
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined.protocol.divisions import division_of, sync_mode_of
@@ -63,7 +63,16 @@ class Header(Struct, frozen=True, kw_only=True):
 
     @property
     def worth(self) -> Worth:
-        return self.is_complete, self.state.global_step
+        return self.is_complete, self.total_steps
+
+    @property
+    def total_steps(self) -> int:
+        """Those of all trainings of the command."""
+        return self.state.earlier_steps + self.state.global_step
+
+    @property
+    def has_attachments(self) -> bool:
+        return any(entry.name.startswith(ATTACHMENT) for entry in self.optimizer or ())
 
     @property
     def is_complete(self) -> bool:

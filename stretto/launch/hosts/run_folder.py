@@ -56,6 +56,8 @@ _SAVED_STATE: Final = "saved.safetensors"
 _FINAL_WEIGHTS: Final = "final.safetensors"
 _BACKUP: Final = "backup"
 _OUTGOING: Final = "outgoing"
+SCRIPT_FOLDER: Final = ".stretto-script"
+"""Has what a running script adds to the saved state."""
 SAVE_REQUEST: Final = "save-request"
 RUN_VARIABLE: Final = "STRETTO_RUN_NAME"
 """Tells a machine process of ``stretto join`` in which run's folder it saves."""
@@ -67,12 +69,15 @@ _BLOCK_BYTES: Final = 1 << 20
 _LINE: Final = re.compile(r"([0-9-]{10}T[0-9:.]{12}\+00:00) ([a-z-]+) (.*)", re.DOTALL)
 
 Stream: TypeAlias = Literal["output.log", "events.jsonl"]
-Note: TypeAlias = Literal["pid", "identity", "bar", "exit", "relays", "successor", "result", "copy", "open", "origin"]
+Note: TypeAlias = Literal[
+    "pid", "identity", "bar", "exit", "relays", "successor", "result", "copy", "open", "origin", "used"
+]
 """``pid``: of the supervisor. On an invited machine, ``identity``: that of its host;
 ``exit``: the code with which it has left the run; ``relays``: its supervisor stays for the others;
 ``successor``: the run that has taken over its invitation. Under ``stretto join``, ``result``: this host has made the
 final model; ``copy``: it can supply that model; ``open``: the user has yet to get the result;
-``bar``: the unfinished line of its command, if that is shown; ``origin``: the working folder of the launcher.
+``bar``: the unfinished line of its command, if that is shown; ``origin``: the working folder of the launcher;
+``used``: see :attr:`RunFolder.used_files`.
 """
 
 
@@ -175,6 +180,18 @@ class RunFolder:
                     os.fsync(file.fileno())
 
     @property
+    def used_files(self) -> dict[str, str]:
+        """The checksums of the modules and small files that the command of a machine that trains alone has used."""
+        with contextlib.suppress(msgspec.MsgspecError):
+            return decode_json(self.read_note("used"), dict[str, str])
+        return {}
+
+    @used_files.setter
+    def used_files(self, checksums: dict[str, str]) -> None:
+        printable = {name: checksum for name, checksum in checksums.items() if name.isprintable()}
+        self.write_note("used", msgspec.json.encode(printable).decode(), lasts=True)
+
+    @property
     def was_ended(self) -> bool:
         """Whether Ctrl-C or an error has ended an invited machine. SIGTERM may only mean a reboot."""
         return self.read_note("exit") not in ("", str(128 + signal.SIGTERM))
@@ -193,6 +210,7 @@ class RunFolder:
 
     def remove_saved_state(self) -> None:
         _remove_weights(self.saved_state)
+        shutil.rmtree(self.path / SCRIPT_FOLDER, ignore_errors=True)
 
     @property
     def final_weights(self) -> Path:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import hashlib
 import importlib.util
 import os
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,10 +11,10 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
+from stretto.hooks.shared.saved_files import MAX_SETTINGS_BYTES, checksum_of_source
 from stretto.launch.hosts.run import Job
 
 _SETTINGS: Final = (".sh", ".yaml", ".yml", ".toml", ".json")
-_MAX_SETTINGS_BYTES: Final = 1 << 20
 
 
 def checksums(job: Job) -> dict[str, str] | None:
@@ -37,7 +36,7 @@ def checksums(job: Job) -> dict[str, str] | None:
         path = pending.pop()
         if (name := os.path.normpath(path)) not in found:
             source = path.read_bytes()
-            found[name] = _checksum(source)
+            found[name] = checksum_of_source(source)
             pending += _imported_files(Path(name), source, root)
     return found
 
@@ -52,18 +51,15 @@ def checksums_of_command(command: Sequence[str]) -> dict[str, str]:
                 found |= checksums(Job(script=word, is_module=True)) or {}
             elif path.suffix == ".py":
                 found |= checksums(Job(script=str(path))) or {}
-            elif path.suffix in _SETTINGS and path.is_file() and path.stat().st_size <= _MAX_SETTINGS_BYTES:
-                found[str(path)] = _checksum(path.read_bytes())
+            elif path.suffix in _SETTINGS and path.is_file() and path.stat().st_size <= MAX_SETTINGS_BYTES:
+                found[str(path)] = checksum_of_source(path.read_bytes())
     return found
 
 
 def changed_files(files: Mapping[str, str]) -> list[str]:
     """Return the files here that have other checksums than these."""
-    return sorted(name for name in files if Path(name).is_file() and _checksum(Path(name).read_bytes()) != files[name])
-
-
-def _checksum(source: bytes) -> str:
-    return hashlib.sha256(source).hexdigest()[:16]
+    present = (name for name in files if Path(name).is_file())
+    return sorted(name for name in present if checksum_of_source(Path(name).read_bytes()) != files[name])
 
 
 def _imported_files(path: Path, source: bytes, root: Path) -> Iterator[Path]:

@@ -169,6 +169,10 @@ class ToyScript:
         return frozenset()
 
     @property
+    def reason_to_train_again(self) -> str:
+        return ""
+
+    @property
     def may_have_successor(self) -> bool:
         """An exception would come back."""
         return self.exit_code == KILLED and not self._life.is_given_up

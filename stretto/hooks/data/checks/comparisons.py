@@ -108,7 +108,8 @@ class Comparisons:
         if has_position(dataset_of(loader)):
             return "it holds an iterator, an open file or a queue"
         try:
-            samples, source.follows_indices = probe(loader, self._seat.streams)
+            is_alone = self._seat.machines == 1
+            samples, source.follows_indices, source.has_state = probe(loader, self._seat.streams, is_alone=is_alone)
         except Exception as e:  # the dataset may need other keys than numbers
             return f"reading them by number raises {type(e).__name__}. If a reading uses a sample up, add --trust-data"
         # The data with which a trainer or an accumulation begins are no rollouts, whenever the loader was made.

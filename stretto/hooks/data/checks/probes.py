@@ -6,7 +6,7 @@ import random
 import zlib
 from collections import deque
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, is_dataclass
 from itertools import islice, pairwise
 from typing import Any, Final, NamedTuple
@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset, get_worker_info
 
+from ...intercept.entropy import ENTROPY
 from ...messages.data import Measure
 from ...shared.counters import read_counters
 from ...shared.optional_numpy import HAS_NUMPY, np
@@ -25,6 +26,7 @@ _PARTS: Final = 4
 _TOLERANCE: Final = 0.03
 """Relative to the size of the values. Decoders and processors round differently."""
 _DEPTH: Final = 4
+_ATTRIBUTES: Final = 256
 _DISTINCT: Final = 3
 _TIMEOUT_SECONDS: Final = 120
 
@@ -37,16 +39,31 @@ class _Reading(NamedTuple):
     counters: list[dict[str, int]]
 
 
-def probe(loader: DataLoader[Any], streams: RandomStreams) -> tuple[dict[int, dict[str, Measure]], bool]:
-    """Return the measures of samples at fixed indices, and whether the index determines a sample. Main thread only.
+class Probed(NamedTuple):
+    """The measures of samples at fixed indices.
+
+    Attributes:
+        follows_indices: whether the index determines a sample.
+        has_state: whether a reading changes the later ones.
+    """
+
+    samples: dict[int, dict[str, Measure]]
+    follows_indices: bool
+    has_state: bool
+
+
+def probe(loader: DataLoader[Any], streams: RandomStreams, *, is_alone: bool = False) -> Probed:
+    """Read some samples twice. Main thread only.
 
     Augmentation draws the same global random numbers on all machines. A field that still differs between two readings
-    has another source of chance, and is left out.
+    has another source of chance, and is left out. A script that ``is_alone`` may also use ``default_rng()``.
     """
     size = len(loader.dataset)  # type: ignore[arg-type]
     indices = sorted({size * (2 * at + 1) // (2 * _SAMPLES) for at in range(_SAMPLES)})
-    with CommonState(streams, 0), _refilling([] if loader.num_workers else list(_containers(loader.dataset))):
-        read = list(_reader(loader, indices))
+    containers = [] if loader.num_workers else list(_containers(loader.dataset))
+    states = [x.bit_generator.state for x in ENTROPY.generators] if is_alone else []
+    with CommonState(streams, 0), _refilling(containers), _keeping_generators(containers):
+        read = list(_reader(loader, indices, states))
     first = read[1 : len(indices) + 1]
     second = read[len(indices) + 2 :]
     pairs = [(one.fields, other.fields) for one, other in zip(first, second, strict=True)]
@@ -57,7 +74,23 @@ def probe(loader: DataLoader[Any], streams: RandomStreams) -> tuple[dict[int, di
     }
     repeats = not varying and [one.texts for one in first] == [one.texts for one in second]
     counts = first[-1].counters != second[-1].counters  # (until then, it may have filled a cache)
-    return samples, repeats and not counts and any(one != other for one, other in pairwise(samples.values()))
+    differ = any(one != other for one, other in pairwise(samples.values()))
+    return Probed(samples, repeats and not counts and differ, counts or not repeats)
+
+
+@contextmanager
+def _keeping_generators(containers: list[Any]) -> Iterator[None]:
+    """Afterward, those of ``default_rng()`` and those in these containers are as before."""
+    stateful: Any = (torch.Generator, *((np.random.RandomState,) if HAS_NUMPY else ()))
+    with ExitStack() as undo:
+        for x in ENTROPY.generators:
+            undo.callback(setattr, x.bit_generator, "state", x.bit_generator.state)
+        for x in (x for one in containers if isinstance(one, dict) for x in islice(one.values(), _ATTRIBUTES)):
+            if type(x) is random.Random:
+                undo.callback(x.setstate, x.getstate())
+            elif isinstance(x, stateful):
+                undo.callback(x.set_state, x.get_state())
+        yield
 
 
 def tells_apart(samples: dict[int, dict[str, Measure]]) -> bool:
@@ -106,7 +139,7 @@ def _refilling(containers: list[Any]) -> Iterator[None]:
                 (container.extend if isinstance(container, list | deque) else container.update)(before)
 
 
-def _reader(loader: DataLoader[Any], indices: list[int]) -> DataLoader[Any]:
+def _reader(loader: DataLoader[Any], indices: list[int], states: list[Any]) -> DataLoader[Any]:
     """Read the samples twice, each time after one that lets the dataset set itself up.
 
     The two readings are thus a prime number apart, which shows a dataset that takes turns among a few sources.
@@ -117,7 +150,7 @@ def _reader(loader: DataLoader[Any], indices: list[int]) -> DataLoader[Any]:
         options = {name: getattr(loader, name) for name in ("worker_init_fn", "multiprocessing_context")}
         options |= {"num_workers": 1, "timeout": _TIMEOUT_SECONDS}
     order = [indices[0], *indices]
-    collate = _Collate(len(order), None if loader.num_workers else loader.dataset)
+    collate = _Collate(len(order), None if loader.num_workers else loader.dataset, states)
     return DataLoader(loader.dataset, sampler=2 * order, collate_fn=collate, **options)
 
 
@@ -128,10 +161,14 @@ class _Collate:
     period: int
     dataset: object
     """None if a worker reads its own copy."""
+    states: list[Any]
+    """With which the generators of ``default_rng()`` begin each reading."""
     calls: int = 0
 
     def __call__(self, batch: Any) -> _Reading:
         seed_globally(self.calls % self.period)
+        for generator, state in zip(ENTROPY.generators, self.states, strict=False):
+            generator.bit_generator.state = state
         self.calls += 1
         sample = batch[0] if isinstance(batch, list) and len(batch) == 1 else batch
         texts = [x for _, x in list_fields(sample, "sample") if isinstance(x, str)]

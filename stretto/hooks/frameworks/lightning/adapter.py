@@ -51,7 +51,7 @@ class LightningAdapter:
     def patch(self, module: Any) -> None:
         if self._context.knows(_NAME, (module.Trainer, "_run"), (module, "call")):
             self._calls = module.call
-            self._loggers = Loggers(self._context.rank.leader, _package_of(module.call))
+            self._loggers = Loggers(self._context.rank.leader, _package_of(module.call), self._context.controller)
             replace(module.Trainer, "_run", self._run)
             if has(module.call, "_interrupt"):
                 replace(module.call, "_interrupt", self._interrupt)
@@ -108,7 +108,7 @@ class _Fitting:
         self._controller = context.controller
         self._trainer = trainer
         self._control = LightningControl(context, trainer)
-        self._state = LightningState(trainer)
+        self._state = LightningState(trainer, lambda: context.controller.training.is_alone)
         self._is_automatic = model.automatic_optimization and not trainer.strategy.handles_gradient_accumulation
         self._queue: MicroBatchQueue | None = None
         self._batches = LightningBatches(context, trainer)
@@ -248,7 +248,7 @@ class _Fitting:
         if trainer is self._trainer:
             self._context.adopt_history()
             self._control.before_callbacks(name, has_monitors=kwargs.get("monitoring_callbacks") is not False)
-            original = partial(self._call_quietly, original)
+            original = original if name == "setup" else partial(self._call_quietly, original)
         return self._call_hook(original, trainer, name, *args, **kwargs)
 
     def _call_hook(self, original: Callable[..., Any], trainer: Any, name: str, /, *args: Any, **kwargs: Any) -> Any:

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from ...intercept.patch import assigned, replace
 from ...script.link.leader import Leader
+from ...step.controller import StepController
 
 FILE_LOGGERS: Final = {"CSVLogger", "TensorBoardLogger"}
 """These write beside the checkpoints. Each machine needs those files, since its folder may become the result."""
@@ -21,7 +22,8 @@ class Loggers:
     ``package`` is the name under which the script has imported Lightning.
     """
 
-    def __init__(self, leader: Leader, package: str) -> None:
+    def __init__(self, leader: Leader, package: str, controller: StepController) -> None:
+        self._controller = controller
         self._leader = leader
         self._rank_zero_only = sys.modules[f"{package}.utilities.rank_zero"].rank_zero_only
         self._patched: set[type] = set()
@@ -47,7 +49,7 @@ class Loggers:
             return original.__get__(logger)
 
     def _write(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if not self._leader.is_here:
+        if not (self._leader.is_here and self._controller.orders.may_save):  # (a replay has no true metrics)
             return None
         while self._postponed:
             self._postponed.pop()()

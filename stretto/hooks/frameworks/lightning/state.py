@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from numbers import Real
+from types import NoneType
 from typing import Any, Final
 
 import torch
 
+from ...script.history.attribute_values import read_value, write_value
 from ...script.history.attributes import is_of_framework
 from ...script.history.callback_states import Callback
 from .loggers import FILE_LOGGERS
@@ -19,6 +21,9 @@ MONITORS: Final = {"Checkpoint", "EarlyStopping"}
 _FOLDER: Final = "<dirpath>"
 """Stands for a callback's folder, which may differ by machine."""
 _TENSOR: Final = "<tensor>"
+_OF_WRITER: Final = ("metrics", "metrics_keys")
+_OF_SAVER: Final = ("_last_checkpoint_saved", "_last_global_step_saved")
+_OF_RESULT: Final = ("value", "cumulated_batch_size", "_forward_cache", "_update_count", "has_reset")
 
 
 def is_one_of(callback: object, names: set[str]) -> bool:
@@ -28,8 +33,9 @@ def is_one_of(callback: object, names: set[str]) -> bool:
 class LightningState:
     """What Lightning remembers of a training. Implements :class:`~...script.history.rank_history.FrameworkState`."""
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: Any, is_alone: Callable[[], bool]) -> None:
         self._trainer = trainer
+        self._is_alone = is_alone
         self.logs: list[Any] = []
 
     @property
@@ -85,10 +91,27 @@ class LightningState:
         return {
             "callbacks": {one.state_key: _encode(one.state_dict(), _folder_of(one)) for one in self._stateful},
             "metrics": _encode(self._trainer._logger_connector._callback_metrics, _FOLDER),
+            "unlogged": write_value(self._read_unlogged() if self._is_alone() else {}, self.roots, is_large=True).text,
+        }
+
+    def _list_unlogged(self) -> dict[str, tuple[Any, tuple[str, ...]]]:
+        """Return what has the rows and the means that are not in a log yet, and what the next checkpoint follows."""
+        writers = (one.experiment for one in self._trainer.loggers if is_one_of(one, {"CSVLogger"}))
+        found: dict[str, Any] = {f"log {number}": (one, _OF_WRITER) for number, one in enumerate(writers)}
+        found |= {f"saver {number}": (one, _OF_SAVER) for number, one in enumerate(self.savers)}
+        return found | {key: (one, _OF_RESULT) for key, one in self._trainer.fit_loop.epoch_loop._results.items()}
+
+    def _read_unlogged(self) -> dict[str, dict[str, Any]]:
+        return {
+            key: {name: x for name in names if not isinstance(x := vars(one).get(name), (torch.nn.Module, NoneType))}
+            for key, (one, names) in self._list_unlogged().items()
         }
 
     def load_state_dict(self, state: Any, logs: list[Any]) -> None:
         self._trainer._logger_connector._callback_metrics.update(_decode(state["metrics"], _FOLDER))
+        unlogged = read_value(state["unlogged"], self.roots) if "unlogged" in state and self._is_alone() else {}
+        for key, (one, _) in self._list_unlogged().items() if unlogged else ():
+            vars(one).update(unlogged.get(key, {}))
         for callback in (one for one in self._stateful if one.state_key in state["callbacks"]):
             callback.load_state_dict(_decode(state["callbacks"][callback.state_key], _folder_of(callback)))
             if is_one_of(callback, {"Timer"}):  # (it would add the time of this start)

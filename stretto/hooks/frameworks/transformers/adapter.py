@@ -250,7 +250,7 @@ class _Training:
         if context.adopt_history():
             self._adopted_step = trainer.state.global_step
             tr_loss.fill_(self._state.unlogged_loss)
-            grad_norm = None  # The history has none.
+            grad_norm = self._state.grad_norm
         if context.must_ignore_notice or not (self._controller.orders.may_save or control.should_training_stop):
             control.should_save = False
             # A trial must report the metrics that the run has kept, since they decide whether it is pruned.

@@ -24,6 +24,7 @@ class TrainerState:
 
     Attributes:
         unlogged_loss: the sum of the losses since the last log. ``Trainer`` may keep its own in a local variable.
+        grad_norm: that of the latest step.
     """
 
     def __init__(self, trainer: Any, trial: Any) -> None:
@@ -32,6 +33,7 @@ class TrainerState:
         self.folders = [os.path.abspath(self._folder)]
         self.roots = [self._folder]
         self.unlogged_loss: Tensor | float = 0.0
+        self.grad_norm: Tensor | float | None = None
 
     @property
     def callbacks(self) -> list[Callback]:
@@ -67,6 +69,7 @@ class TrainerState:
             "best": self._best,
             "save_strategy": self._trainer.args.save_strategy,
             "loss": float(self.unlogged_loss),
+            "norm": None if self.grad_norm is None else float(self.grad_norm),
             "callbacks": {name: [one.state() for one in alike] for name, alike in self._find_stateful().items()},
         }
 
@@ -76,6 +79,7 @@ class TrainerState:
         vars(trainer.state).update(state["state"], log_history=logs)
         trainer.state.best_model_checkpoint = os.path.join(self._folder, state["best"]) if state["best"] else None
         self.unlogged_loss = state["loss"]
+        self.grad_norm = state.get("norm")
         self.load_callbacks(state["callbacks"])
 
     def load_callbacks(self, states: dict[str, Any]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
@@ -24,8 +25,8 @@ class TrainerStep:
         self._controller = context.controller
         self._trainer = trainer
         self._expected: int | None = None
-        self._optimizer_off = ExitStack()
-        """Holds the patches with which a step is fast-forwarded."""
+        self._patches = ExitStack()
+        """Holds the patches of one step."""
 
     def announce(self) -> None:
         number = self._trainer.state.global_step + 1
@@ -44,7 +45,14 @@ class TrainerStep:
         self._controller.all_reduce.set_accumulating(True)
         if self.is_skipped:
             self._turn_optimizer_off()
+        else:
+            self._patches.enter_context(replaced(self._trainer.accelerator, clip_grad_norm_=self._clip))
         return plan
+
+    def _clip(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        norm = original(*args, **kwargs)
+        self._state.grad_norm = norm if type(norm) is Tensor else None
+        return norm
 
     @property
     def is_skipped(self) -> bool:
@@ -55,11 +63,11 @@ class TrainerStep:
         trainer = self._trainer
         inner = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
         vars(trainer.optimizer)["_is_overflow"] = False  # (otherwise the scheduler would wait)
-        self._optimizer_off.enter_context(
+        self._patches.enter_context(
             replaced(trainer.optimizer, step=lambda *_: self._context.rank.skip_optimizer_step(inner))
         )
         clip = replaced(trainer.accelerator, clip_grad_norm_=lambda *_, **__: self.zero(), unscale_gradients=skip)
-        self._optimizer_off.enter_context(clip)
+        self._patches.enter_context(clip)
 
     def zero(self) -> Tensor:
         return torch.zeros((), device=self._trainer.args.device)
@@ -69,7 +77,7 @@ class TrainerStep:
         self._state.unlogged_loss = self._state.unlogged_loss + loss.nan_to_num(0.0, 0.0, 0.0)
 
     def close(self) -> None:
-        self._optimizer_off.close()
+        self._patches.close()
 
     # Whether Trainer steps where the adapter expects it
 

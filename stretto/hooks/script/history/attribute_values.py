@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import os
+import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Sequence
 from pathlib import Path
@@ -12,6 +14,7 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from ...shared.dtypes import byte_view
 from ...shared.optional_numpy import HAS_NUMPY, np
 from ...shared.parts import fingerprint
 from ...shared.saved_files import locate
@@ -23,6 +26,7 @@ _SMALL_TENSOR_ITEMS: Final = 16
 _LARGE_TENSOR_ITEMS: Final = 512
 _CHARACTERS_PER_ITEM: Final = 16
 _MAX_DEPTH: Final = 16
+_NUMBERS: Final = frozenset((bool, int, float))
 _COLLECTIONS: Final[dict[str, Any]] = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
 _MAPPINGS: Final[dict[str, Any]] = {kind.__name__: kind for kind in (dict, OrderedDict, Counter)}
 _FACTORIES: Final[dict[str, Any]] = {kind.__name__: kind for kind in (list, set, dict, int, float)}
@@ -41,20 +45,27 @@ class Value(NamedTuple):
     has_weights: bool
 
 
-def write_value(x: object, roots: Sequence[str] = ()) -> Value:
-    """``roots`` are the folders that may differ by machine. A path in one of them arrives as one in the reader's."""
-    writer = _Writer(roots)
+def write_value(
+    x: object, roots: Sequence[str] = (), tensors: list[Tensor] | None = None, *, is_large: bool = False
+) -> Value:
+    """``roots`` are the folders that may differ by machine. A path in one of them arrives as one in the reader's.
+
+    A value that ``is_large`` may have any size. So may one that gets a list, to which it adds its ``tensors``.
+    """
+    writer = _Writer(roots, tensors, sys.maxsize if is_large or tensors is not None else _MAX_ITEMS)
     return Value(json.dumps(writer.write(x, 0)), writer.is_whole, writer.has_weights)
 
 
-def read_value(text: str, roots: Sequence[str] = ()) -> Any:
-    return json.loads(text, object_hook=lambda tagged: _read(tagged, roots))
+def read_value(text: str, roots: Sequence[str] = (), tensors: Sequence[Tensor] = (), *, on_cpu: bool = False) -> Any:
+    """``tensors`` have the bytes of those to which the value refers."""
+    return json.loads(text, object_hook=lambda tagged: _read(tagged, roots, tensors, on_cpu))
 
 
 class _Writer:
-    def __init__(self, roots: Sequence[str]) -> None:
+    def __init__(self, roots: Sequence[str], tensors: list[Tensor] | None, room: int) -> None:
         self._roots = roots
-        self._room = _MAX_ITEMS
+        self._tensors = tensors
+        self._room = room
         self.is_whole = True
         self.has_weights = False
 
@@ -76,6 +87,8 @@ class _Writer:
             return self._write_text(x)
         if isinstance(x, Path):
             return {"path": [self._write_text(str(x))]}
+        if kind is bytes and self._tensors is not None:
+            return {"bytes": [base64.b64encode(x).decode()]}
         if kind is Tensor:
             return self._write_tensor(x)
         if HAS_NUMPY and isinstance(x, (np.ndarray, np.generic)) and x.dtype.kind in "biuf" and self._fits(x.size):
@@ -94,6 +107,9 @@ class _Writer:
 
     def _write_tensor(self, x: Tensor) -> Any:
         is_plain = x.layout == torch.strided and not (x.is_complex() or x.is_quantized or x.is_meta or x.is_nested)
+        if is_plain and self._tensors is not None:
+            self._tensors.append(x)
+            return {"attached": [len(self._tensors) - 1, str(x.dtype).removeprefix("torch."), x.shape, x.device.type]}
         if is_plain and self._fits(x.numel() + _SMALL_TENSOR_ITEMS):
             return {"tensor": [x.tolist(), str(x.dtype).removeprefix("torch."), x.shape, x.device.type]}
         self.has_weights |= x.numel() > 1
@@ -103,6 +119,8 @@ class _Writer:
         kind = type(x)
         if isinstance(x, dict):
             items = [[self.write(key, depth), self.write(item, depth)] for key, item in list(x.items())]
+        elif _NUMBERS.issuperset(map(type, x)):
+            items = list(x)
         else:
             items = [self.write(item, depth) for item in list(x)]
         if kind is deque:
@@ -113,7 +131,7 @@ class _Writer:
         return {kind.__name__: items} if is_known else self._leave_out(items)
 
 
-def _read(tagged: dict[str, Any], roots: Sequence[str]) -> Any:
+def _read(tagged: dict[str, Any], roots: Sequence[str], tensors: Sequence[Tensor], on_cpu: bool) -> Any:
     [(kind, parts)] = tagged.items()
     match kind, parts:
         case "path", [text]:
@@ -122,8 +140,13 @@ def _read(tagged: dict[str, Any], roots: Sequence[str]) -> Any:
             path = os.path.join(*roots[index : index + 1], name)
             return path if is_absolute else os.path.relpath(path)
         case "tensor", [items, dtype, shape, device]:
-            has_device = device != "cpu" and getattr(torch, device).is_available()
-            return torch.tensor(items, dtype=getattr(torch, dtype), device=device if has_device else "cpu").view(shape)
+            return torch.tensor(items, dtype=getattr(torch, dtype), device=_find_device(device)).view(shape)
+        case "attached", [index, dtype, shape, device]:
+            x = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu" if on_cpu else _find_device(device))
+            byte_view(x).copy_(tensors[index])
+            return x
+        case "bytes", [text]:
+            return base64.b64decode(text)
         case "array", [items, dtype, shape]:
             return np.array(items, dtype).reshape(shape)[()]
         case "deque", [items, length]:
@@ -131,3 +154,7 @@ def _read(tagged: dict[str, Any], roots: Sequence[str]) -> Any:
         case "defaultdict", [items, factory]:
             return defaultdict(_FACTORIES[factory], items)
     return _MAPPINGS[kind](dict(parts)) if kind in _MAPPINGS else _COLLECTIONS[kind](parts)
+
+
+def _find_device(kind: str) -> str:
+    return kind if kind != "cpu" and getattr(torch, kind).is_available() else "cpu"

@@ -68,9 +68,9 @@ def read_attributes(
     owner: object, is_wanted: Callable[[str, object], bool] = lambda *_: True, depth: int = _HELPER_DEPTH
 ) -> dict[str, Any]:
     """Return an object's attributes, and under names such as ``stopper.best`` those of its helper objects."""
-    found = {name: x for name, x in _list_attributes(owner) if is_wanted(name, x)}
+    found = {name: x for name, x in list_attributes(owner) if is_wanted(name, x)}
     for name, x in list(found.items()):
-        if depth and _is_helper(x, owner):
+        if depth and is_helper(x, owner):
             found |= {f"{name}.{inner}": y for inner, y in read_attributes(x, depth=depth - 1).items()}
     return found
 
@@ -81,8 +81,8 @@ def write_attributes(owner: object, values: Mapping[str, Any]) -> None:
         *outer, name = path.split(".")
         holder = owner
         for part in outer:
-            holder = getattr(holder, part) if _is_helper(getattr(holder, part, None), holder) else SimpleNamespace()
-        attributes = dict(_list_attributes(holder))
+            holder = getattr(holder, part) if is_helper(getattr(holder, part, None), holder) else SimpleNamespace()
+        attributes = dict(list_attributes(holder))
         former = attributes.pop(name, None)
         is_aliased = any(former is other for other in attributes.values())
         if is_aliased or type(former) is not type(value) or not isinstance(former, (list, dict)):
@@ -94,10 +94,10 @@ def write_attributes(owner: object, values: Mapping[str, Any]) -> None:
             former.update(value)
 
 
-def _list_attributes(owner: object) -> Iterator[tuple[str, Any]]:
+def list_attributes(owner: object) -> Iterator[tuple[str, Any]]:
     """A number in the script's class is the initial value of an attribute, as in ``best = math.inf``."""
     for kind in reversed(type(owner).__mro__):
-        if _is_of_script(kind):
+        if is_of_script(kind):
             defaults = ((name, x) for name, x in vars(kind).items() if type(x) in (bool, int, float, list, dict))
             yield from ((name, x) for name, x in defaults if not name.startswith("__"))
         yield from ((name, getattr(owner, name)) for name in _list_slots(kind) if hasattr(owner, name))
@@ -108,16 +108,18 @@ def _list_slots(kind: type) -> list[str]:
     return [name for name in vars(kind).get("__slots__", ()) if not name.startswith("__")]
 
 
-def _is_helper(x: object, owner: object) -> bool:
+def is_helper(x: object, owner: object) -> bool:
     """Models, trainers, datasets and trackers are none, since they inherit from a library."""
     kinds = [kind for kind in type(x).__mro__[:-1] if kind.__module__ not in ("abc", "typing")]
-    is_own = bool(kinds) and all(kind.__module__ == type(owner).__module__ or _is_of_script(kind) for kind in kinds)
+    home = "" if owner is None else type(owner).__module__
+    is_own = bool(kinds) and all(kind.__module__ == home or is_of_script(kind) for kind in kinds)
     return x is not owner and (type(x) is SimpleNamespace or is_own)
 
 
-def _is_of_script(kind: type) -> bool:
-    package = kind.__module__.partition(".")[0]
-    if package in sys.stdlib_module_names or package in _FRAMEWORKS:
+def is_of_script(kind: Any) -> bool:
+    """Return whether the script, and no library, has defined a class or a function."""
+    package = (kind.__module__ or "builtins").partition(".")[0]
+    if package in sys.stdlib_module_names or package in _FRAMEWORKS or package == __name__.partition(".")[0]:
         return False
     return "-packages" not in (getattr(sys.modules.get(kind.__module__), "__file__", None) or "")
 

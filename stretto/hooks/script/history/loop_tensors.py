@@ -18,6 +18,8 @@ from ...shared.dtypes import byte_view
 
 MAY_BE_CACHE: Final = "not persistent: "
 """Begins the label of a tensor that a script need not have in the same shape after its replay."""
+OF_MODULE: Final = " of "
+"""Stands before the name of the module in the label of its tensor."""
 COPIED_AT: Final = " copied at "
 """Stands between the key and the place in the label of a copy from a ``state_dict``."""
 
@@ -27,10 +29,12 @@ class LoopTensors:
 
     Attributes:
         list_copies: returns the loop's copies of its ``state_dict``, by name.
+        has_dropped: tells whether a module of this name has died.
     """
 
     def __init__(self) -> None:
         self.list_copies: Callable[[], Mapping[str, Tensor]] = dict
+        self.has_dropped: Callable[[str], bool] = lambda _: False
         self._offered: dict[str, Tensor] = {}
         self._received: dict[str, Tensor] = {}
 
@@ -71,7 +75,12 @@ class LoopTensors:
             x = own[name]
             with torch.inference_mode(x.is_inference()):
                 x.data.copy_(self._received.pop(name).view(x.dtype).view(x.shape))
-        return [name.removeprefix(LOOP_TENSOR).split()[0] for name in self._received if MAY_BE_CACHE not in name]
+        lacking = (name.removeprefix(LOOP_TENSOR) for name in self._received if MAY_BE_CACHE not in name)
+        return [label.split()[0] for label in lacking if not self._has_died(label)]
+
+    def _has_died(self, label: str) -> bool:
+        """A module that the script had dropped may have been saved before the garbage was collected."""
+        return OF_MODULE in label and self.has_dropped(label.partition(OF_MODULE)[2].split()[0])
 
     def forget(self) -> None:
         self._received = {}

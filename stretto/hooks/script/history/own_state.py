@@ -13,6 +13,7 @@ import json
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from threading import get_ident
 from typing import Any, Final, Protocol
@@ -25,7 +26,6 @@ from ...messages.leader import OwnHistory, TrainingHistory
 from ...shared.logging import logger
 from ...shared.reasons import Cause, because
 from ...step.controller import StepController
-from .appended_logs import AppendedLogs
 from .callback_files import CallbackFiles
 from .callback_states import Callback, CallbackStates
 from .loop_tensors import LoopTensors
@@ -69,6 +69,8 @@ class OwnState:
     Attributes:
         has_repeated: whether the script has been in a part of its shard that the run had trained.
         awaits_past: whether it has caught up in its shard, and asks for the run's past at its next sync point.
+        on_callbacks: gets the script's callbacks when their training begins.
+        own_shuffle: in a run of one machine, replaces that of the history, which is the first rank's.
         tensors: those that have come with the history. ``list_module_tensors`` returns where some of them go.
     """
 
@@ -98,9 +100,11 @@ class OwnState:
         self.has_repeated = False
         self.awaits_past = False
         self.tensors = LoopTensors()
-        self.logs = AppendedLogs()
+        self.on_callbacks: Callable[[Sequence[object]], None] = lambda _: None
+        self.own_shuffle: str | None = None
         self.list_module_tensors: Callable[[], Mapping[str, Tensor]] = dict
         self._told: set[str] = set()
+        self._longer_logs: set[str] = set()
 
     @contextmanager
     def following(self, objects: OwnObjects) -> Iterator[None]:
@@ -132,6 +136,7 @@ class OwnState:
             self._is_set_up = True
             self._watch()
             self._callbacks.end_setup(self._roots)
+            self.on_callbacks([callback.owner for callback in self._objects.callbacks])
 
     def _watch(self) -> None:
         if self._objects is not None:
@@ -160,7 +165,6 @@ class OwnState:
             roots=self._roots,
             files=() if self._objects is None else self._files.describe(self._roots, self._objects.folders),
             shuffle="" if self._shuffle is None else self._shuffle.describe(),
-            appended=self.logs.describe() if self._controller.training.is_alone else "",
         )
 
     def describe_callbacks(self) -> str:
@@ -170,17 +174,20 @@ class OwnState:
     # The leader's state
 
     def receive(self, history: TrainingHistory) -> None:
+        if history.own is not None and self.own_shuffle is not None:
+            history = replace(history, own=replace(history.own, shuffle=self.own_shuffle, files=()))
         self._received = None if history.own is None else (history.global_step, history.own)
         if self._shuffle is not None and history.own is not None:
             self._shuffle.foresee(history.own.shuffle)
-        if history.own is not None and self._controller.training.is_alone:
-            self.logs.receive(history.own.appended)
+        if history.own is not None:
+            self._name_longer_logs(json.loads(history.own.appended or "{}").get("sizes", {}))
         self._files.protect(history.own.files if history.own else (), self._roots)
 
-    @property
-    def repeats_callback(self) -> bool:
-        """Whether the caller is a callback, at a place before that of the history which has come."""
-        return self._received is not None and self.is_in_callback
+    def _name_longer_logs(self, sizes: Mapping[str, int]) -> None:
+        for name in (name for name, size in sizes.items() if os.path.isfile(name) and os.path.getsize(name) > size):
+            if name not in self._longer_logs:
+                self._longer_logs.add(name)
+                logger.warning(f"{name!r} may have two entries for each step that the restart repeats")
 
     @property
     def lacks_past(self) -> bool:

@@ -16,6 +16,16 @@ class Past:
         """Whether a restarted script knows all that it would know without its restart."""
         return False
 
+    @property
+    def continues_save(self) -> bool:
+        """Whether the script replays up to a save of its own, which has its files."""
+        return False
+
+    @property
+    def has_finished_model(self) -> bool:
+        """Whether it has got back the weights of the training through which it has just fast-forwarded."""
+        return False
+
     def checks(self, path: Path) -> bool:
         """Return whether a file will be compared with the model that the run has saved there."""
         return False

@@ -14,7 +14,7 @@ from ...shared.checksum import checksum
 from ...shared.dtypes import byte_view
 from ...shared.parts import local_part, plain_parts
 from ...shared.torch_internals import has_storage
-from ..history.loop_tensors import MAY_BE_CACHE
+from ..history.loop_tensors import MAY_BE_CACHE, OF_MODULE
 from ..optimizers.states import kept_weights
 from .modules import Contents, Modules
 from .tensors import TrainedTensors
@@ -27,6 +27,7 @@ class _Found(NamedTuple):
     has_changed: bool
     is_averaged: bool
     is_of_set_up: bool = True
+    place: str = ""
 
 
 class ChangedBuffers:
@@ -49,7 +50,7 @@ class ChangedBuffers:
         self._healed = set()
         return [
             StateTensor(name, str(x.dtype), x.nbytes, checksum(x), is_averaged and x.is_floating_point())
-            for name, (x, has_changed, is_averaged, _) in self._found.items()
+            for name, (x, has_changed, is_averaged, *_) in self._found.items()
             if has_changed and name not in healed and not x.isnan().any()
         ]
 
@@ -60,13 +61,17 @@ class ChangedBuffers:
 
     def list_all(self, optimizers: Sequence[Optimizer]) -> dict[str, Tensor]:
         self.find_once(optimizers)
-        return {name: one.tensor for name, one in self._found.items()} | self._list_unsaved()
+        found = {name: one.tensor for key, one in self._found.items() for name in (key, one.place or key)}
+        return found | self._list_unsaved()
 
     def list_unrepeatable(self, optimizers: Sequence[Optimizer]) -> dict[str, Tensor]:
-        """Return those that a new start of the script would lack: the changed ones, and those of snapshots."""
+        """Return those that a new start of the script would lack: the changed ones, and those of snapshots.
+
+        They are named after their modules, since other models may have died by then. Version 0.3.0 has counted them.
+        """
         self.find_once(optimizers)
-        found = {name: one.tensor for name, one in self._found.items() if one.has_changed or not one.is_of_set_up}
-        return found | self._list_unsaved()
+        wanted = (pair for pair in self._found.items() if pair[1].has_changed or not pair[1].is_of_set_up)
+        return {one.place or name: one.tensor for name, one in wanted} | self._list_unsaved()
 
     def _list_unsaved(self) -> dict[str, Tensor]:
         """Return the small buffers with ``persistent=False``. Most are caches, but some are statistics."""
@@ -117,7 +122,8 @@ class ChangedBuffers:
                 counts[form] += 1
                 is_averaged = one.is_averaged and name == label and x.itemsize > 1  # (not if it is quantized)
                 if id(one.tensor) in followed:
-                    self._found[f"{form} {counts[form]}"] = _Found(x, one.has_changed, is_averaged, one.is_of_set_up)
+                    place = one.place and f"{form}{OF_MODULE}{one.place}"
+                    self._found[f"{form} {counts[form]}"] = one._replace(tensor=x, is_averaged=is_averaged, place=place)
 
     def _in_modules(self, followed: set[int]) -> Iterator[tuple[str, _Found]]:
         """Weights and the statistics of norms have a mean. The rows of a codebook or a queue may be in any order."""
@@ -127,11 +133,13 @@ class ChangedBuffers:
                 if id(x) not in seen:
                     seen.add(id(x))
                     has_changed = id(x) in followed and one.has_changed(key, x)
-                    yield f"{one.kind}.{key}", _Found(x, has_changed, is_parameter or one.is_norm, one.is_of_set_up)
+                    is_averaged = is_parameter or one.is_norm
+                    yield f"{one.kind}.{key}", _Found(x, has_changed, is_averaged, one.is_of_set_up, one.name)
 
     def _find_exchanged(self, modules: Sequence[Contents]) -> set[int]:
         """Return the ``id`` of each trained tensor. If most are in no module, they are the modules' master weights."""
         trained = {id(p): p.numel() for p in self._tensors.living.values()}
         parameters = {id(p): p for one in modules for p in one.parameters.values()}
-        has_masters = 2 * sum(trained.get(key, 0) for key in parameters) < sum(trained.values())
+        in_modules = parameters.keys() | self._modules.orphans.keys()
+        has_masters = 2 * sum(trained.get(key, 0) for key in in_modules) < sum(trained.values())
         return {*trained, *(key for key, p in parameters.items() if has_masters and p.requires_grad)}

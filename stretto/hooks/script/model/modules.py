@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import gc
+import re
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 from weakref import WeakValueDictionary, finalize, ref
@@ -20,6 +22,8 @@ from ...shared.torch_internals import (
 )
 from .module_uses import ModuleUses, is_engine, is_trainable, outline
 
+_MAX_COUNTS: Final = 50_000
+"""A script may create its criterion anew for each batch."""
 _WRAPPERS: Final = ("_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module")
 
 
@@ -27,12 +31,15 @@ class Contents:
     """The parameters and saved buffers of one module, without its children. They can still be read when it dies.
 
     Attributes:
+        name, created_at: see :class:`Modules`, and the step after which it was created.
         is_of_set_up: whether the module existed when a training began. Later ones are mostly snapshots.
         belongs: whether its model belongs to the training. If not, it shows no parameters. It still shows the buffers
             that PyTorch has allocated, since a script may keep a queue in a module that it never calls.
     """
 
-    def __init__(self, module: nn.Module, *, belongs: bool) -> None:
+    def __init__(self, module: nn.Module, *, belongs: bool, name: str = "") -> None:
+        self.name = name
+        self.created_at = int(name.rpartition("@")[2].partition("#")[0] or 0)
         self.belongs = belongs
         self.kind = type(module).__name__
         self.is_norm = isinstance(module, NormBase)
@@ -77,29 +84,57 @@ class Modules:
 
     Attributes:
         uses: tells which models belong to the training.
-        on_death: gets the contents of a module that the script has dropped.
+        orphans: the parameters that have outlived their modules, by ``id``.
+        before_death, on_death: get the contents of a module that the script has dropped.
+
+    A module's *name* is the same at each start of the script: its class, the step after which it was created, and
+    its number among those.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, find_step: Callable[[], int] = int) -> None:
+        self._find_step = find_step
+        self._named = WeakValueDictionary[str, nn.Module]()
+        self._counts = Counter[tuple[str, int]]()
+        self.before_death: Callable[[Contents], None] = lambda _: None
         self._modules = WeakValueDictionary[int, nn.Module]()
         self._contents: dict[int, Contents] = {}
         self.uses = ModuleUses()
+        self.orphans = WeakValueDictionary[int, Tensor]()
         self.on_death: Callable[[Contents], None] = lambda _: None
 
     def add(self, module: nn.Module) -> None:
         self._modules[id(module)] = module
         self.uses.on_module(module)
+        kind = type(module).__name__
+        step = self._find_step()
+        if len(self._counts) > _MAX_COUNTS:
+            self._counts = Counter(
+                {key: count for key, count in self._counts.items() if key[0] != kind or key[1] == step}
+            )
+        self._counts[kind, step] += 1
+        self._named[f"{kind}@{step}#{self._counts[kind, step]}"] = module
+
+    def find(self, name: str) -> nn.Module | None:
+        return self._named.get(name)
+
+    def has_dropped(self, name: str) -> bool:
+        kind, step, number = re.split("[@#]", name)[-3:]
+        return int(number) <= self._counts[kind, int(step)] and name not in self._named
+
+    def list_named(self) -> dict[str, nn.Module]:
+        return {one.key: module for one in self._named.valuerefs() if (module := one()) is not None}
 
     def __iter__(self) -> Iterator[Contents]:
         return iter(self._contents.copy().values())
 
     def survey_buffers(self) -> None:
         """Note the buffers of new modules. The first forward pass may fill them from this machine's data."""
+        names = {id(module): name for name, module in self.list_named().items()}
         for module, belongs in self._classify():
             if id(module) in self._contents:
                 self._contents[id(module)].belongs |= belongs
             else:
-                self._contents[id(module)] = Contents(module, belongs=belongs)
+                self._contents[id(module)] = Contents(module, belongs=belongs, name=names.get(id(module), ""))
                 finalize(module, self._forget, id(module)).atexit = False
 
     def _classify(self) -> list[tuple[nn.Module, bool]]:
@@ -137,7 +172,10 @@ class Modules:
         return [module for one in self._modules.valuerefs() if (module := one()) is not None]
 
     def _forget(self, key: int) -> None:
-        self.on_death(self._contents.pop(key))
+        contents = self._contents.pop(key)
+        self.orphans.update({id(p): p for p in contents.parameters.values()})
+        self.before_death(contents)
+        self.on_death(contents)
 
 
 def _is_trained_model(module: nn.Module, top: nn.Module) -> bool:

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from ...intercept import points
 from ...messages.rounds import (
     Add,
     Arrival,
@@ -153,6 +154,7 @@ class RankModel:
         if isinstance(order, DigestWeights):
             return DigestWeights(self.tensors.digest(self._kernels))
         if isinstance(order, ListOptimizerState):
+            points.COPY_FOR_SAVE.fire()
             self._optimizer_transfer = OptimizerTransfer(optimizers, self.tensors.living, companions)
             of_loop = self._loop.describe(self._changed_buffers.list_unrepeatable(optimizers)) if self._is_alone else []
             return ListOptimizerState([*self._optimizer_transfer.describe(), *of_loop])

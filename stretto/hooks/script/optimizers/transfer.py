@@ -21,13 +21,28 @@ _SCHEDULED: Final = ("lr", "momentum", "weight_decay")
 
 
 _ENTRY: Final = re.compile(r"state of (\S+ \S+) (\w+)(?: torch\.(\w+) (\[.*\]))?")
+_OWNER: Final = re.compile(r"state of (?:group (?:\d+ )?of )?(?:scheduler (\d+) |\S+ (\d+)\.)")
+
+
+def drop_finished(one: set[StateTensor], other: set[StateTensor]) -> list[set[StateTensor]]:
+    """Return two states without the optimizers and schedulers of earlier trainings that only one of them has.
+
+    Those live until the garbage collector finds them, which differs from start to start.
+    """
+    finished = set()
+    for kind in (1, 2):
+        numbers = {x: int(found[kind]) for x in one | other if (found := _OWNER.search(x.name)) and found[kind]}
+        here, there = ({numbers[x] for x in state if x in numbers} for state in (one, other))
+        finished |= {x for x, number in numbers.items() if number in here ^ there and number < max(here | there)}
+    return [one - finished, other - finished]
 
 
 class Companions(NamedTuple):
     """What decides about an optimizer's steps, and depends on steps or evaluations that a script has skipped."""
 
     scaler: Any = None
-    plateaus: Sequence[Any] = ()
+    plateaus: Sequence[tuple[Any, int]] = ()
+    """Each with its number."""
 
 
 class OptimizerTransfer:
@@ -41,7 +56,7 @@ class OptimizerTransfer:
         self._scaler = scaler
         self._scaler_state = {} if scaler is None else scaler.state_dict()
         self._add("scaler", self._scaler_state)
-        for number, scheduler in enumerate(plateaus):
+        for scheduler, number in plateaus:
             self._add(f"scheduler {number}", vars(scheduler))
             for index, group in enumerate(scheduler.optimizer.param_groups):
                 self._add(f"group {index} of scheduler {number}", group)

@@ -305,7 +305,8 @@ class SharedSteps:
         return {one.machine for one in plan.participants} - plan.weights.keys()
 
     def find_unplaced(self, state: RunState, statuses: Sequence[Status]) -> list[Status]:
-        return [s for s in statuses if s.report and not can_catch_up(s.report, s.global_step, state)]
+        reports = ((s, s.report) for s in statuses if s.report and not s.report.finished_process)
+        return [s for s, report in reports if not can_catch_up(report, s.global_step, state)]
 
     def find_early_ends(self, state: RunState, statuses: Sequence[Status]) -> list[Status]:
         return []

@@ -1,0 +1,170 @@
+"""Lets a command run several Python processes that each train a model, as a shell script does.
+
+The saved run is that of the latest one. After a restart, each earlier one ends before its first line, and leaves the
+files and the output that it has left at first.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import stat
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache
+from itertools import count
+from pathlib import Path
+from typing import Any, Final
+from zlib import crc32
+
+from ..intercept import points
+from ..intercept.entropy import ENTROPY
+from ..intercept.patch import Function
+from ..shared import attachments
+from ..shared.attachments import Attachments
+from ..shared.checkpoints import is_checkpoint_name
+from ..shared.features import Feature
+from ..shared.logging import logger
+from ..shared.seeds import derive_seed
+from .config import ResumeConfig
+from .journal import Journal
+from .rewind import RunFiles
+from .watch import FileWatch
+
+TRAIN_AGAIN: Final = "train-again"
+"""The mark by which a script asks to be trained from its beginning. It has the reason."""
+_TRAINED: Final = "trained-"
+_VARIABLE: Final = "STRETTO_PROCESS"
+_MAX_OUTPUT: Final = 1 << 20
+
+
+class CommandProcess:
+    """This process, as one of those of its command.
+
+    Attributes:
+        name: the same at each start of the command. The ranks of a training, and their workers, share it.
+        number: how many other processes have trained before it.
+        is_finished: whether the run has left its training behind, if it has one.
+        is_later: whether its training would follow that of the saved run.
+        is_known: whether it has the name of that finished training.
+        obstacle: why a finished one cannot be skipped.
+        may_have_others: whether the command may start several trainings.
+        has_own_pipe: whether a shell script takes its output.
+    """
+
+    def __init__(self, config: ResumeConfig) -> None:
+        self._config = config
+        self._marks = Path(config.marks)
+        self.attachments = Attachments(config.attachments)
+        self.watch = FileWatch(Journal(config))
+        self.files = RunFiles(self.watch.journal, self.watch.counts)
+        self._is_child = _VARIABLE in os.environ and any("from multiprocessing" in word for word in sys.orig_argv[:4])
+        self._is_first_rank = os.environ.get("RANK", "0") == "0"
+        self.name = os.environ[_VARIABLE] = os.environ[_VARIABLE] if self._is_child else self._choose_name()
+        others = {name for name in os.listdir(self._marks) if name.startswith(_TRAINED)} - {_TRAINED + self.name}
+        self.number = len(others) if config.is_only_machine else 0
+        finished = self.attachments.read(attachments.FINISHED) or []
+        self.is_finished = self.number < len(finished)
+        self.is_later = self.number > 0 and any((self._marks / name).stat().st_size for name in others)
+        self.is_known = self.is_finished and finished[self.number] == self.name
+        self.obstacle = "its arguments differ from those of its first start"
+        self.may_have_others = config.is_only_machine
+        self.has_own_pipe = _is_other_pipe(config.stdout)
+        self._output: list[str] = []
+        self._room = _MAX_OUTPUT
+        self._has_failed = False
+        self._pid = os.getpid()
+
+    def _choose_name(self) -> str:
+        """The arguments name it, and its number among the processes with these arguments."""
+        arguments = f"{crc32(ascii(sys.orig_argv[1:]).encode()):08x}"
+        for number in count():
+            with suppress(FileExistsError):
+                (self._marks / f"{arguments}-{number}-{os.environ.get('RANK', '0')}").touch(exist_ok=False)
+                break
+        return f"{arguments}-{number - int(os.environ.get('TORCHELASTIC_RESTART_COUNT', '0'))}"
+
+    def install(self) -> None:
+        if self.is_known and not self._is_child:
+            self._skip()
+        if not self._is_child:
+            machine = (self.attachments.read(attachments.FIRST_START) or {}).get("machine", 0)
+            ENTROPY.install(
+                derive_seed(self._config.seed, machine, self.number, crc32(os.environ.get("RANK", "").encode()))
+            )
+        self.watch.install()
+        if self._config.is_only_machine and not (self._is_child or self.is_finished):
+            atexit.register(self._on_exit)
+            points.EXIT.set(Feature.JOURNAL, self._exit)
+            if self.has_own_pipe:
+                points.TERMINAL_WRITE.add_target(sys.stdout, "write")
+                points.TERMINAL_WRITE.set(Feature.JOURNAL, self._print)
+
+    def note_training(self) -> None:
+        """Call it before the first round. The mark of a finished training is empty."""
+        with self.watch.paused():
+            (self._marks / f"{_TRAINED}{self.name}").write_text("" if self.is_finished else "linked")
+
+    def train_again(self, reason: str) -> None:
+        """End this process. Its machine process discards the steps of its training, and starts the command again."""
+        with self.watch.paused():
+            (self._marks / TRAIN_AGAIN).write_text(reason, encoding="utf-8")
+        os._exit(1)
+
+    # The end of a training process
+
+    def _exit(self, proceed: Function, code: object = None, /) -> None:
+        self._has_failed = code not in (None, 0)
+        proceed(code)
+
+    def _print(self, proceed: Callable[[str], int], text: str, /) -> int:
+        if getattr(proceed, "__self__", None) is sys.__stdout__ and self._room >= 0:
+            self._output.append(text)
+            self._room -= len(text)
+        return proceed(text)
+
+    def _on_exit(self) -> None:
+        has_trained = (self._marks / f"{_TRAINED}{self.name}").exists()
+        if not (has_trained and self._is_first_rank and os.getpid() == self._pid):
+            return
+        if self._has_failed or hasattr(sys, "last_value") or self._room < 0 or self.watch.journal.is_rewound:
+            return
+        self.watch.flush()
+        with self.watch.paused(), suppress(OSError):
+            left = {"files": self.files.describe(), "output": "".join(self._output), "time": time.time()}
+            self.attachments.write(f"{attachments.PROCESS}-{self.name}", left)
+            self.watch.end_training()
+
+    def _skip(self) -> None:
+        """Return only if the process must run after all."""
+        left: dict[str, Any] | None = self.attachments.read(f"{attachments.PROCESS}-{self.name}")
+        if left is None:
+            self.obstacle = "it has failed, or has printed too much into a pipe"
+            return
+        lost = [path for path in self.files.list_lost(left["files"]) if not any(map(is_checkpoint_name, path.parts))]
+        if lost:
+            self.obstacle = f"{os.path.relpath(lost[0])!r} is lost. Keep such files in the folder of --output"
+            return
+        if self._is_first_rank:
+            self.files.show(left["files"], until=left["time"])
+            logger.info(f"training {self.number + 1} of this command had finished, and its files are back")
+            os.write(1, left["output"].encode(errors="replace"))
+        self.note_training()
+        os._exit(0)
+
+
+def _is_other_pipe(inode: int) -> bool:
+    with suppress(OSError):
+        status = os.fstat(1)
+        return stat.S_ISFIFO(status.st_mode) and status.st_ino != inode
+    return False
+
+
+@cache
+def process_for(config: ResumeConfig) -> CommandProcess:
+    """Return the only such object of this process, after installing it."""
+    process = CommandProcess(config)
+    process.install()
+    return process

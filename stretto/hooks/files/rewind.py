@@ -1,0 +1,359 @@
+"""The rule for the files of a run that continues on one machine.
+
+1. Before the command starts again, its files are hidden, and the originals are back. So the script takes the path of
+   its first start: it picks the same numbered folder, and finds no checkpoint of its own.
+2. Whatever it writes while it replays is discarded.
+3. When it arrives at the save, it gets the files of that moment, under the names that it has chosen this time.
+
+Hiding only renames. If the command ends before it arrives, or at the next start after a power cut, the files return.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import time
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Final
+
+from ..shared.saved_files import sample_digest
+from .journal import RECENT, Journal, Written
+from .undo_log import ARCHIVE, list_open_files, move_file, walk_files
+
+_VARYING: Final = re.compile(r"tmp\w{8}|[a-zA-Z]*\d[a-zA-Z\d]*")
+"""Matches the parts of a name that may be a date, a number or a random text."""
+_RECENT_SECONDS: Final = 1800.0
+"""The last save is younger, unless saving takes minutes."""
+_SNIFFED_BYTES: Final = 4096
+
+
+@dataclass
+class SavedFile(Written):
+    """A file or a folder at the moment of a save."""
+
+    size: int = 0
+    digest: str = ""
+
+
+@dataclass
+class Restored:
+    """The files that are not as they were at the save.
+
+    Attributes:
+        lost: those of which there is no version.
+        later: those that are of a later step. The script is going to write them again.
+        rebuilt: those that the replay has written.
+        moved: the new names of dated or numbered ones, by their former names.
+    """
+
+    lost: list[Path]
+    later: list[Path]
+    rebuilt: list[Path]
+    moved: dict[Path, Path]
+
+
+class RunFiles:
+    """Describes, hides and restores the files of a run. ``counts`` tells whether a path may have a result."""
+
+    def __init__(self, journal: Journal, counts: Callable[[Path], bool]) -> None:
+        self._journal = journal
+        self._counts = counts
+        self._hidden = journal.folder / "hidden"
+        self._later = journal.folder / "later"
+        self._digests: dict[Path, tuple[tuple[int, int], str]] = {}
+
+    def describe(self) -> dict[str, Any]:
+        """Return the run's files as JSON, by their names."""
+        self._journal.refresh()
+        for folder in self._journal.folder.glob(f"kept/{RECENT}*"):
+            if folder.stat().st_mtime < time.time() - _RECENT_SECONDS:
+                shutil.rmtree(folder, ignore_errors=True)
+        found = {}
+        for path, one in self._journal.list_results().items():
+            with suppress(OSError):
+                status = path.lstat()
+                stamp = status.st_size, status.st_mtime_ns
+                if path not in self._digests or self._digests[path][0] != stamp:
+                    self._digests[path] = stamp, sample_digest(path, status.st_size)
+                saved = SavedFile(**vars(one), size=status.st_size, digest=self._digests[path][1])
+                found[self._journal.name_of(path)] = vars(saved)
+        return found
+
+    def _read(self, described: Mapping[str, Any]) -> dict[Path, SavedFile]:
+        saved = ((self._journal.path_of(name), SavedFile(**fields)) for name, fields in described.items())
+        return {self._journal.renamed.get(path, path): one for path, one in saved}
+
+    def _place_of(self, path: Path) -> Path:
+        return self._hidden / path.relative_to("/")
+
+    def _list_hidden(self) -> dict[Path, Path]:
+        return {"/" / place.relative_to(self._hidden): place for place in walk_files(self._hidden)}
+
+    # Before the start
+
+    def hide(self, described: Mapping[str, Any], saved_at: float, added: Collection[Path]) -> None:
+        """``described``: the files of the save. ``added``: all that ``--output`` has got since the first start."""
+        journal = self._journal
+        journal.refresh()
+        saved = self._read(described)
+        for path in () if journal.written else added:  # (this is another disk, and the backup is later than the save)
+            if path not in saved and path.lstat().st_mtime > saved_at:
+                journal.add("written", path, Written(is_folder=path.is_dir(), is_of_training=True))
+        for path in saved.keys() - journal.written.keys():
+            journal.add("written", path, {key: vars(saved[path])[key] for key in vars(Written())})
+        for path in filter(os.path.isfile, journal.written):
+            if journal.written[path].is_appended and journal.has_foreign_lines(path, path.stat().st_size):
+                journal.add("written", path, Written(is_shared=True))
+        self._drop_repeated()
+        journal.add("hidden")
+        journal.refresh()
+        (journal.folder / "rewound").touch()
+        results = journal.list_results()
+        results |= {path: Written(is_folder=path.is_dir()) for path in added if path not in journal.written}
+        for path, one in sorted(results.items(), reverse=True):
+            if one.is_folder:
+                self._place_of(path).mkdir(parents=True, exist_ok=True)
+                with suppress(OSError):
+                    path.rmdir()
+            elif self._counts(path):
+                self._hide_file(path)
+        for path in (path for path, one in results.items() if not one.is_new and path not in added):
+            self._show_original(path, results[path])
+
+    def _hide_file(self, path: Path) -> None:
+        if os.path.isfile(path) or os.path.islink(path):
+            move_file(path, self._place_of(path))
+        self._journal.end_file_of(path).unlink(missing_ok=True)
+
+    def _show_original(self, path: Path, one: Written) -> None:
+        """If that was lost with another disk, the latest version is the closest one."""
+        original = self._journal.folder / "kept" / "first" / path.relative_to("/")
+        source = original if os.path.lexists(original) else self._place_of(path)
+        if os.path.lexists(source):
+            _copy(source, path, one.base)
+
+    def put_back(self) -> None:
+        """Undo :meth:`hide` and the replay, unless the script has arrived. No command may be running."""
+        journal = self._journal
+        journal.refresh()
+        if journal.is_rewound:
+            self._discard_replay(keeps=set())
+            (journal.folder / "rewound").unlink()
+        self._return_hidden()
+
+    def _discard_replay(self, keeps: set[Path]) -> None:
+        results = self._journal.list_results()
+        for path, one in sorted(self._journal.replayed.items(), reverse=True):
+            if path in results and one.is_new and path not in keeps:
+                with suppress(OSError):
+                    path.rmdir() if one.is_folder else path.unlink()
+
+    def _return_hidden(self, rename: Callable[[Path], Path] = Path) -> None:
+        for folder, _, _ in os.walk(self._hidden):
+            rename("/" / Path(folder).relative_to(self._hidden)).mkdir(parents=True, exist_ok=True)
+        for path, place in self._list_hidden().items():
+            if path in self._journal.written and self._journal.written[path].is_appended:
+                self._journal.note_end(path, place.lstat().st_size)
+            move_file(place, rename(path))
+        shutil.rmtree(self._hidden, ignore_errors=True)
+
+    # During the replay
+
+    def show(self, described: Mapping[str, Any], *, until: float = 0.0) -> Restored:
+        """Give the script copies of what a finished training has left, and of unlisted files from before ``until``."""
+        self._journal.refresh()
+        saved = self._read(described)
+        names = _Names(saved, self._journal.replayed)
+        result = Restored([], [], [], {})
+        for path, one in saved.items():
+            target = names.translate(path)
+            if one.is_folder:
+                target.mkdir(parents=True, exist_ok=True)
+            elif not _has(target, one) and (until or not one.is_stream):
+                source = self._find_version(path, one)
+                if source is None and os.path.lexists(self._place_of(path)):
+                    source = self._place_of(path)
+                    result.later.append(target)
+                if source is None:
+                    result.lost.append(target)
+                else:
+                    _copy(source, target, one.size if one.is_stream else None, in_place=one.is_stream)
+                    self._journal.add("written", target, Written(step=one.step))
+        for path, place in self._list_hidden().items() if until else ():
+            if path not in self._journal.written and place.lstat().st_mtime < until:
+                _copy(place, path)
+        return result
+
+    def list_lost(self, described: Mapping[str, Any]) -> list[Path]:
+        """Return the files of which :meth:`show` would find no version."""
+        files = ((path, one) for path, one in self._read(described).items() if not one.is_folder)
+        lacking = ((path, one) for path, one in files if not any(map(os.path.lexists, (path, self._place_of(path)))))
+        return [path for path, one in lacking if self._find_version(path, one) is None]
+
+    def _find_version(self, path: Path, saved: SavedFile) -> Path | None:
+        """The script may have renamed the file since."""
+        if _has(self._place_of(path), saved):
+            return self._place_of(path)
+        others = (*walk_files(self._journal.folder / "kept"), *walk_files(self._hidden)) if saved.size else ()
+        return next((one for one in others if _has(one, saved)), None)
+
+    # At the save
+
+    def restore(self, described: Mapping[str, Any]) -> Restored:
+        """Replace what the replay has written with the files of the save."""
+        journal = self._journal
+        journal.refresh()
+        saved = {path: one for path, one in self._read(described).items() if not self._is_shared(path)}
+        names = _Names(saved, journal.replayed)
+        in_use = list_open_files()
+        self._discard_replay(keeps=in_use | {names.translate(path) for path in saved})
+        (journal.folder / "rewound").unlink()  # From here on, a path may have a file of the run.
+        result = Restored([], [], [], names.moved)
+        files = {path: one for path, one in saved.items() if not one.is_folder}
+        sources = {path: self._find_version(path, one) for path, one in files.items()}
+        for path in sorted(files, key=lambda path: sources[path] == self._place_of(path)):  # (copies before moves)
+            self._restore_file(path, files[path], sources[path], names.translate(path), in_use, result)
+        for path, one in saved.items():
+            if one.is_folder:
+                names.translate(path).mkdir(parents=True, exist_ok=True)
+            if names.translate(path) != path:
+                journal.add("renamed", path, str(names.translate(path)))
+                journal.add("written", names.translate(path), {key: vars(one)[key] for key in vars(Written())})
+        self._sort_out_rest(saved, in_use)
+        self._return_hidden(names.translate)
+        return result
+
+    def give_up_hidden(self) -> None:
+        """Keep what the script has written, since it trains from its beginning."""
+        self._journal.refresh()
+        (self._journal.folder / "rewound").unlink()
+        self._sort_out_rest({}, list_open_files())
+        self._return_hidden()
+
+    def _is_shared(self, path: Path) -> bool:
+        return path in self._journal.written and self._journal.written[path].is_shared
+
+    def _restore_file(
+        self, path: Path, saved: SavedFile, source: Path | None, target: Path, in_use: set[Path], result: Restored
+    ) -> None:
+        own = self._place_of(path)
+        is_stream = saved.is_stream or self._journal.replayed.get(target, saved).is_stream
+        if target in in_use and not is_stream:  # (an open archive cannot go on after other bytes)
+            result.rebuilt += [target] * (not _has(target, saved))
+            return
+        if source is None and _has(target, replace(saved, is_stream=False)) and target.lstat().st_nlink == 1:
+            pass
+        elif source is None and not os.path.lexists(own):
+            is_text = _is_text(target)
+            (result.rebuilt if is_text else result.lost).extend([target] * saved.is_of_training)
+            if saved.is_of_training and not is_text:
+                target.unlink(missing_ok=True)
+        elif source is None:
+            _copy(own, target, in_place=target in in_use)
+            result.later += [target] * saved.is_of_training
+        elif source == own and target not in in_use and not is_stream:
+            move_file(source, target)
+        else:
+            _copy(source, target, saved.size, in_place=target in in_use)
+        own.unlink(missing_ok=True)
+        if saved.is_appended and target.is_file():
+            self._journal.note_end(target, target.stat().st_size)
+
+    def _sort_out_rest(self, saved: Mapping[Path, SavedFile], in_use: set[Path]) -> None:
+        """The script is going to repeat what it has written after the save. What others have written returns."""
+        journal = self._journal
+        for path, place in self._list_hidden().items():
+            if path in in_use or self._is_shared(path):
+                self._archive(place)
+            elif path in journal.written:
+                move_file(place, self._later / path.relative_to("/"))
+        for path, one in sorted(journal.written.items(), reverse=True):
+            if one.is_folder and path not in saved:
+                with suppress(OSError):
+                    self._place_of(path).rmdir()
+
+    def _archive(self, file: Path) -> None:
+        config = self._journal.config
+        moment = time.strftime("%Y%m%d-%H%M%S", time.localtime(file.lstat().st_mtime))
+        move_file(file, Path(config.output or config.project, ARCHIVE, moment, file.name))
+
+    def _drop_repeated(self, describe: Callable[[str], str] = str) -> None:
+        repeated = {describe(str(path)) for path in self._journal.replayed}
+        for file in list(walk_files(self._later)):
+            if describe(f"/{file.relative_to(self._later)}") in repeated:
+                file.unlink()
+
+    def close(self) -> None:
+        """Remove the journal of a run that is over. A later file that the script has not written again is archived."""
+        self.put_back()
+        self._drop_repeated(mask)
+        for file in list(walk_files(self._later)):
+            self._archive(file)
+        shutil.rmtree(self._journal.folder, ignore_errors=True)
+
+
+class _Names:
+    """Pairs the paths of the save with those that the replay has created in their place, in the same order."""
+
+    def __init__(self, saved: Mapping[Path, Written], replayed: Mapping[Path, Written]) -> None:
+        self.moved: dict[Path, Path] = {}
+        unpaired = {path: one for path, one in replayed.items() if one.is_new}
+        for path, one in saved.items():
+            here = self.translate(path)
+            if here in replayed or not one.is_new:
+                unpaired.pop(here, None)
+                continue
+            alike = [
+                other
+                for other, new in unpaired.items()
+                if (other.parent, new.is_folder, new.step) == (here.parent, one.is_folder, one.step)
+                and path.with_name(other.name) not in saved
+                and (mask(other.name) == mask(path.name) or (one.is_of_training and other.suffix == path.suffix))
+            ]
+            if alike:
+                self.moved[path] = min(alike, key=lambda other: mask(other.name) != mask(path.name))
+                del unpaired[self.moved[path]]
+
+    def translate(self, path: Path) -> Path:
+        for top in (path, *path.parents) if self.moved else ():
+            if top in self.moved:
+                return self.moved[top] / path.relative_to(top)
+        return path
+
+
+def mask(name: str) -> str:
+    """Return what a name has in common with those of other starts and steps.
+
+    >>> mask("log-20270103_0915.csv"), mask("exp12")
+    ('log-#_#.csv', '#')
+    """
+    return _VARYING.sub("#", name)
+
+
+def _has(path: Path, saved: SavedFile) -> bool:
+    """A log may have grown since."""
+    with suppress(OSError):
+        size = path.lstat().st_size
+        fits = size == saved.size or (saved.is_stream and size > saved.size)
+        return fits and (path.is_symlink() or sample_digest(path, saved.size) == saved.digest)
+    return False
+
+
+def _is_text(path: Path) -> bool:
+    with suppress(OSError), path.open("rb") as file:
+        return b"\0" not in file.read(_SNIFFED_BYTES)
+    return False
+
+
+def _copy(source: Path, target: Path, size: int | None = None, *, in_place: bool = False) -> None:
+    """A file that is open must be written ``in_place``."""
+    target.parent.mkdir(parents=True, exist_ok=True)
+    if not in_place:
+        target.unlink(missing_ok=True)
+    shutil.copy2(source, target, follow_symlinks=False)
+    if size is not None and not target.is_symlink() and size < target.stat().st_size:
+        os.truncate(target, size)

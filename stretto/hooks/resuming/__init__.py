@@ -1,0 +1,12 @@
+"""Makes a run that one machine continues the same training. Start with ``resumption``.
+
+The saved run has the weights and the optimizer state, and ``past`` replays what the loop has read. All else that the
+script has at the save goes into the run's attachments:
+
+* the attributes of its modules, and the outer variables of its hooks and callbacks (``variables``);
+* the generators with which its loaders and their workers go on (``loaders``, ``generators``);
+* its files (``saved_files``, and ``files/rewind.py``);
+* the models of its finished trainings (``trainings``).
+
+``first_steps`` checks that the restarted script begins as it did at first.
+"""
