@@ -1,0 +1,150 @@
+"""What one machine does when its job is repeated, in the cases that the generated trainings do not have."""
+
+import re
+
+import pytest
+from stopped_jobs import Stop
+from stopped_jobs import jobs as jobs
+from test_parked_weights import large_model as large_model
+
+pytestmark = [pytest.mark.network, pytest.mark.slow]
+SEEDED = "torch.manual_seed(0)\n"
+LOOP = SEEDED + "for step, loss in make_steps(nn.Linear(4, 1)):\n"
+SLOW_REPLAY = "a restart would"
+
+
+def is_as_alone(training):
+    return not training.list_differences() and training.claims_match
+
+
+# A replay skips the work
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{"habits": ("hook", "counter", "penalty")}, {"ranks": 2}, {"lengths_vary": True}, {"loop": "lightning"}],
+    ids=str,
+)
+def test_a_replay_computes_and_loads_few_of_the_finished_steps(jobs, changes):
+    training = jobs(epochs=12, **changes)
+    training.finish(Stop(0.9))
+    assert is_as_alone(training) and SLOW_REPLAY not in training.said
+    assert training.work[1]["C"] < 0.3 * training.work_alone["C"]
+    assert training.work[1]["L"] < 0.5 * training.work_alone["L"]
+
+
+def test_the_first_job_says_why_a_replay_would_load_all_batches(jobs):
+    training = jobs(augments="numpy", habits=("mixes",))
+    training.run(Stop(0.4))
+    assert f"{SLOW_REPLAY} load the batches of all finished steps, because the dataset and the loop" in training.said
+
+
+@pytest.mark.usefixtures("large_model")
+def test_a_large_model_continues_too(jobs):
+    training = jobs(habits=("average", "dropout", "open log"))
+    training.finish(Stop(0.3), Stop(0.7, "crash"))
+    assert is_as_alone(training)
+
+
+# Only the same training is continued
+
+
+def test_a_script_without_seeds_draws_what_it_drew_at_its_first_start(jobs):
+    draws = "torch.rand(()).item(), random.random(), np.random.rand(), np.random.default_rng().random()"
+    training = jobs(source=f"print('drawn', {draws})\nlist(make_steps(nn.Linear(4, 1)))")
+    training.finish(Stop(0.5, takes_disk=True))
+    first, second = re.findall("drawn .*", training.said)
+    assert first == second and training.claims_match
+
+
+def test_a_restart_with_other_inputs_says_so_and_claims_nothing(jobs):
+    source = "shift = int.from_bytes(os.urandom(4), 'big') / 2**32\n"
+    training = jobs(source=source + "list(make_steps(nn.Linear(4, 1), data=lambda: torch.randn(8, 4) + shift))")
+    training.finish(Stop(0.5))
+    assert "its first steps have other inputs" in training.said and not training.claims_match
+
+
+@pytest.mark.parametrize("name", ["helper.py", "rate.txt"])
+@pytest.mark.parametrize("options", [(), ("--resume",)], ids=["same command", "--resume"])
+def test_an_edit_of_a_file_that_the_script_has_used_begins_a_new_run(jobs, name, options):
+    source = "sys.path.append('.')\nsys.dont_write_bytecode = True\nimport helper\nopen('rate.txt').read()\n"
+    training = jobs(source=source + LOOP + "    pass", files={"helper.py": "x = 1", "rate.txt": "x = 1"})
+    training.run(Stop(0.5))
+    (training.project / name).write_text("x = 2")
+    training.options += options
+    training.finish()
+    assert ("continues from its saved state" in training.said) == bool(options)
+    assert options or name in training.said
+
+
+def test_a_file_that_the_script_reads_and_writes_is_no_edit(jobs):
+    source = "starts = Path('starts.txt')\nstarts.write_text(starts.read_text() + 'x')\n"
+    training = jobs(source=source + LOOP + "    pass", files={"starts.txt": "x"})
+    training.finish(Stop(0.3), Stop(0.6))
+    assert training.said.count("continues from its saved state") == 2 and is_as_alone(training)
+
+
+# Nothing invented reaches a file, and no file is lost
+
+
+def test_files_of_the_user_outlive_a_power_cut_inside_a_replay(jobs):
+    source = LOOP + "    print(step, loss.item(), file=open('out/log.txt', 'a'), flush=True)"
+    training = jobs(source=source, files={"out/log.txt": "of an earlier run\n", "out/old.txt": "old"})
+    training.run(Stop(0.8))
+    for folder in (training.project, training.top / "alone"):
+        (folder / "out/notes.txt").write_text("mine")
+    training.finish(Stop(0.3, "power cut"))
+    assert is_as_alone(training)
+
+
+def test_a_job_that_is_stopped_inside_a_replay_leaves_the_files_of_the_job_before(jobs):
+    training = jobs(habits=("open log", "rotates"))
+    training.run(Stop(0.8))
+    before = {path: path.read_bytes() for path in (training.project / "out").iterdir()}
+    training.run(Stop(0.2))
+    assert {path: path.read_bytes() for path in (training.project / "out").iterdir()} == before
+
+
+def test_a_log_that_the_jobs_of_a_sweep_share_loses_no_line(jobs):
+    source = LOOP + "    with open('sweep.txt', 'a') as log:\n        print(step, file=log)"
+    training = jobs(source=source)
+    training.run(Stop(0.5))
+    with (training.project / "sweep.txt").open("a") as log:
+        print("of another job", file=log)
+    training.finish()
+    lines = (training.project / "sweep.txt").read_text().splitlines()
+    assert lines.count("of another job") == 1
+    saved = int(re.search(r"after step (\d+)", training.said)[1])
+    assert all(lines.count(str(step)) in ((1,) if step < saved else (1, 2)) for step in range(1, 61))
+    assert "other programs append to 'sweep.txt'" in training.said
+
+
+def test_a_result_that_was_lost_with_the_disk_is_named_and_not_invented(jobs):
+    source = "model = nn.Linear(4, 1)\nfor step, _ in make_steps(model):\n    if step == 10:\n"
+    training = jobs(source=SEEDED + source + "        torch.save(model.state_dict(), 'best.pt')")
+    training.finish(Stop(0.7, takes_disk=True))
+    assert "'best.pt' got lost with an earlier machine" in training.said and not training.claims_match
+    assert not (training.project / "best.pt").exists()
+
+
+# Whatever outlives a replay
+
+
+def test_a_loop_that_trains_on_what_a_replay_has_imitated_is_trained_again(jobs):
+    source = """
+        torch.manual_seed(0)
+        bank = []
+        model = nn.Linear(4, 40_000)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        for step in range(60):
+            optimizer.zero_grad()
+            output = model(torch.randn(2, 4))
+            bank.append(output.detach().clone())
+            (output - bank[step // 4]).square().mean().backward()
+            optimizer.step()
+            pass_moment()
+        torch.save(model.state_dict(), "out/model.pt")
+    """
+    training = jobs(source=source)
+    training.finish(Stop(0.5))
+    assert "it trains on a tensor from earlier steps" in training.said and is_as_alone(training)
