@@ -5,6 +5,7 @@ Reinforcement learning (:mod:`stretto.rl`) and the integrations use ``agent.loop
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
@@ -214,6 +215,14 @@ class Loop:
         """Return the payload that ``Agent.report()`` lacks, because it went through shared memory."""
         peers = self._components.peers
         return peers.count_shared_bytes() if isinstance(peers, Connected) and peers.is_connected else 0
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Count the time in this context as waiting. It is for gathers and broadcasts, which otherwise do not count."""
+        begin = time.perf_counter()
+        yield
+        if self._components.communicator is not None:
+            self._components.communicator.waiting_seconds += time.perf_counter() - begin
 
     def peers_for(self, call: str) -> Peers:
         """Return the other agents, for exchanges that all agents make between the same two steps.

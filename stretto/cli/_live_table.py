@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from statistics import fmean
 from types import TracebackType
 from typing import Protocol, Self
 
@@ -53,10 +54,10 @@ class LiveTable:
             title=self.title + self.time_left, title_justify="left", title_style="bold", box=None, pad_edge=False
         )
         table.add_column("agent", justify="right", style="cyan")
-        for name in ("epoch", "step", "samples/s", "loss", "accuracy", "sent", "received", "waiting"):
+        for name in ("epoch", "step", "samples/s", "loss", "accuracy", "sent", "waiting"):
             table.add_column(name, justify="right")
         for rank in range(self.agents):
-            table.add_row(str(rank), *(_cells(self.latest[rank]) if rank in self.latest else ["…"] * 8))
+            table.add_row(str(rank), *(_cells(self.latest[rank]) if rank in self.latest else ["…"] * 7))
         return table
 
     def __enter__(self) -> Self:
@@ -77,9 +78,11 @@ class PlainLines:
         self.accuracy: float | None = None
         self.printed_at = 0.0
         self.speeds: dict[int, float] = {}
+        self.sent: dict[int, int] = {}
 
     def show(self, progress: Progress) -> None:
         self.speeds[progress.rank] = _speed(progress)
+        self.sent[progress.rank] = progress.sent_training
         elapsed = progress.seconds - self.printed_at
         accuracy_changed = progress.accuracy != self.accuracy and elapsed > LINE_INTERVAL / 10
         if progress.rank or not (accuracy_changed or elapsed > LINE_INTERVAL):
@@ -89,7 +92,7 @@ class PlainLines:
         self.console.print(
             f"{progress.seconds:6.1f} s  epoch {progress.epoch}, step {progress.step}, loss {progress.loss:.3f}"
             f"{accuracy}, {sum(self.speeds.values()):,.0f} samples/s, "
-            f"agent 0 sent {megabytes(progress.bytes_sent)} through sockets{_time_left(progress)}"
+            f"each agent sent {megabytes(fmean(self.sent.values()))}{_time_left(progress)}"
         )
 
     def __enter__(self) -> Self:
@@ -111,8 +114,7 @@ def _cells(p: Progress) -> list[str]:
         f"{_speed(p):,.0f}",
         f"{p.loss:.3f}",
         "…" if p.accuracy is None else percent(p.accuracy),
-        megabytes(p.bytes_sent),
-        megabytes(p.bytes_received),
+        megabytes(p.sent_training),
         percent(min(1.0, p.waiting / (p.seconds - p.earlier)) if p.seconds > p.earlier else 0.0),
     ]
 

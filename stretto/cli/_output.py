@@ -95,5 +95,10 @@ def megabytes(count: float) -> str:
     return f"{count / 1e6:,.1f} MB"
 
 
+def amount(count: float) -> str:
+    """Formats a number of bytes in kilobytes, or in megabytes if there are enough."""
+    return megabytes(count) if count >= 1e6 else f"{count / 1e3:,.1f} kB"
+
+
 def percent(part: float) -> str:
     return f"{100 * part:.1f} %"

@@ -14,7 +14,7 @@ import msgspec
 from click.core import ParameterSource
 from rich.console import Console
 
-from stretto.cli import INTERRUPTED, _event_logs, _options
+from stretto.cli import INTERRUPTED, _event_logs, _options, _strategy_costs
 from stretto.core.decoding import decode_json
 from stretto.errors import ScriptFailed, UsageError
 from stretto.launch.local import LaunchOptions, run_agents
@@ -100,4 +100,5 @@ def train_policy(
         console.print(f"the model is {model}; stable_baselines3.PPO.load() reads it")
     if film:
         console.print(f"film: {film}")
+    console.print(f"\n{_strategy_costs.describe_policy_training(result, strategy)}")
     return result

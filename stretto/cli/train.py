@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import os
-import statistics
 from typing import Any
 
 import click
 import msgspec
 from rich.console import Console
 
-from stretto.cli import _event_logs, _options, _output, _policies, _tracking
+from stretto.cli import _event_logs, _options, _output, _policies, _strategy_costs, _tracking
 from stretto.cli._live_table import progress_view
 from stretto.cli._training_jobs import launch
 from stretto.cli._workload_help import TrainCommand, use_option
@@ -141,6 +140,7 @@ def run_and_summarize(
         console.print(f"predictions: stretto predict {model.stem} FILE; the model is {model}")
         if _event_logs.page_path(model).exists():
             console.print(f"charts: {_event_logs.page_path(model)}")
+    console.print(f"\n{_strategy_costs.describe_training(result, servers)}")
     return result
 
 
@@ -154,23 +154,10 @@ def print_summary(console: Console, result: Result) -> None:
         console.print(f"baseline: {baseline.metric} {value} by {baseline.method}")
     samples, seconds = result.session
     resumed = f", {samples:,} of them in this session," if result.before[0] else ""
-    waiting = statistics.fmean(result.waiting) / seconds if seconds > 0 else 0.0
     console.print(
         f"{result.steps:,} steps, {result.samples:,} samples{resumed} in {seconds:.1f} s "
-        f"({result.speed:,.0f} samples/s); agents waited {_output.percent(waiting)} of the time"
+        f"({result.speed:,.0f} samples/s)"
     )
-    sent, wire = statistics.fmean(result.bytes_sent), statistics.fmean(result.wire_sent)
-    if result.link in ("auto", "shm") and result.agents > 1:  # (all agents are on this machine)
-        console.print(
-            f"each agent sent {_output.megabytes(sent)} through sockets; what the agents exchanged in shared memory is "
-            "not counted (--link tcp counts all)"
-        )
-    else:
-        counted = f"{_output.megabytes(wire)} by the system's counters" if wire else "none over a network"
-        console.print(f"each agent sent {_output.megabytes(sent)} ({counted})")
-    if sum(result.staleness.values()):
-        pushes, late = sum(result.staleness.values()), sum(tau * n for tau, n in result.staleness.items())
-        console.print(f"staleness: mean {late / pushes:.1f}, maximum {max(result.staleness)}, over {pushes:,} pushes")
     equal = len(set(result.digests)) == 1
     weights = (
         f"weight checksums of {len(result.digests)} agents are equal: {result.digests[0]}"

@@ -11,6 +11,7 @@ import sys
 import time
 from contextlib import nullcontext
 from pathlib import Path
+from statistics import fmean
 from typing import Any, Final
 
 import msgspec
@@ -23,6 +24,7 @@ from stretto.agent.join import join
 from stretto.core.decoding import decode_json
 from stretto.core.logging import logger
 from stretto.monitoring.snapshot import format_duration
+from stretto.workloads.allreduce_traffic import gradient_bytes, ring_bytes
 from stretto.workloads.film import write_film
 from stretto.workloads.phases import phase, reporting
 from stretto.workloads.worlds import choose_world
@@ -65,6 +67,10 @@ class PolicyResult(Struct, frozen=True, kw_only=True):
         resumed_steps: how many of these steps were made before the checkpoint from which the run resumed.
         seconds: of training, since then.
         digests: checksums of the weights of all agents.
+        last_strategy: the strategy at the end, which ``auto`` may have chosen.
+        exchanges_experience: whether the agents exchanged their rollouts, and no gradients.
+        sent, waiting: bytes that an agent sent during the training, and seconds that it waited, on average.
+        sent_by_allreduce: bytes that it would send to all-reduce the gradients of each optimizer step.
     """
 
     mean_return: float
@@ -73,6 +79,11 @@ class PolicyResult(Struct, frozen=True, kw_only=True):
     resumed_steps: int
     seconds: float
     digests: list[str]
+    last_strategy: str
+    exchanges_experience: bool
+    sent: float
+    waiting: float
+    sent_by_allreduce: int
 
 
 def train(job: PolicyJob, agent: Agent) -> PolicyResult:
@@ -91,11 +102,14 @@ def train(job: PolicyJob, agent: Agent) -> PolicyResult:
         device="cpu",
         **world.settings,
     )
-    rl.prepare(agent, model, job.strategy, exchange="experience" if job.strategy == "allreduce" else "gradients")
+    exchanges_experience = job.strategy == "allreduce"
+    rl.prepare(agent, model, job.strategy, exchange="experience" if exchanges_experience else "gradients")
+    meter = _Meter(agent, model.policy)
     begin = time.monotonic()
     reporter = Reporter(agent, begin, world.steps)
     model.learn(world.steps, callback=reporter)
     seconds = time.monotonic() - begin
+    costs = meter.read()
     test = world.create(TESTS, None)
     test.seed(job.seed + 1000 * (agent.rank + 1))
     with phase("evaluating"):
@@ -104,17 +118,45 @@ def train(job: PolicyJob, agent: Agent) -> PolicyResult:
         shown = world.create(1, "rgb_array")
         shown.seed(job.seed)
         write_film(model, shown, job.film)
-    results = agent.gather([float(mean), agent.digest()])
+    results = agent.gather([float(mean), agent.digest(), *costs])
     if job.saved_model and agent.rank == 0:
         _save(model, job.saved_model)
+    returns, digests, sent, waiting = zip(*results, strict=True)
     return PolicyResult(
-        mean_return=sum(value for value, _ in results) / len(results),
+        mean_return=fmean(returns),
         episodes=test.num_envs * len(results),
         environment_steps=model.num_timesteps,
         resumed_steps=model.num_timesteps if reporter.first_step is None else reporter.first_step,
         seconds=seconds,
-        digests=[digest for _, digest in results],
+        digests=list(digests),
+        last_strategy=str(agent.strategy),
+        exchanges_experience=exchanges_experience,
+        sent=fmean(sent),
+        waiting=fmean(waiting),
+        sent_by_allreduce=meter.sent_by_allreduce,
     )
+
+
+class _Meter:
+    """Measures the exchanges of an agent from now on."""
+
+    def __init__(self, agent: Agent, policy: Any) -> None:
+        self._agent = agent
+        self._size = gradient_bytes(policy)
+        self._before = self._totals()
+        self.sent_by_allreduce = 0
+        policy.optimizer.register_step_post_hook(self._on_step)
+
+    def read(self) -> list[float]:
+        """Return the bytes that it has sent, and the seconds that it has waited."""
+        return [now - before for now, before in zip(self._totals(), self._before, strict=True)]
+
+    def _totals(self) -> tuple[float, float]:
+        report = self._agent.report()
+        return report.bytes_sent + self._agent.loop.count_shared_bytes(), report.waiting
+
+    def _on_step(self, *_: Any) -> None:
+        self.sent_by_allreduce += ring_bytes(self._size, self._agent.size)
 
 
 def _save(model: Any, path: str) -> None:

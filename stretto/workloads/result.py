@@ -74,6 +74,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
         seconds: training time of the run, with earlier sessions.
         loss: of the last batch.
         accuracy: result of the last test.
+        sent_training: see :class:`Result`.
         earlier: the part of ``seconds`` from earlier sessions.
         done, seconds_left: the share of the epochs or of the time limit that is over, and the expected time for the
             rest. A target can end the training earlier.
@@ -87,8 +88,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float
     loss: float
     accuracy: float | None
-    bytes_sent: int
-    bytes_received: int
+    sent_training: int
     waiting: float
     earlier: float = 0.0
     done: float = 0.0
@@ -123,6 +123,9 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     wire_received: int
     waiting: float
     sent_training: int
+    sent_by_allreduce: int
+    allreduce_steps: int
+    last_strategy: str
     codec_seconds: float
     cpu_seconds: float = 0.0
     dense: int
@@ -157,6 +160,9 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
         wire_sent, wire_received: counted by the operating system for the interface or the sockets.
         sent_training: bytes of the strategy, without the traffic of the start. An all-reduce in shared memory counts
             as much as in a ring.
+        sent_by_allreduce, allreduce_steps: the bytes and steps of uncompressed all-reduce in a ring, for the samples
+            of this session.
+        last_strategy: the strategy at the end, which ``auto`` may have chosen.
         codec_seconds: CPU time of the codecs.
         cpu_seconds: CPU time of the agent and its communicator.
         dense, coded: bytes before and after compression; 0 without a codec.
@@ -193,6 +199,9 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     wire_sent: list[int]
     wire_received: list[int]
     sent_training: list[int]
+    sent_by_allreduce: list[int]
+    allreduce_steps: int
+    last_strategy: str
     codec_seconds: list[float]
     cpu_seconds: list[float]
     dense: list[int]
@@ -248,6 +257,9 @@ def combine(job: Job, outcomes: Sequence[Outcome]) -> Result:
         wire_sent=[o.wire_sent for o in outcomes],
         wire_received=[o.wire_received for o in outcomes],
         sent_training=[o.sent_training for o in outcomes],
+        sent_by_allreduce=[o.sent_by_allreduce for o in outcomes],
+        allreduce_steps=first.allreduce_steps,
+        last_strategy=first.last_strategy,
         codec_seconds=[o.codec_seconds for o in outcomes],
         cpu_seconds=[o.cpu_seconds for o in outcomes],
         dense=[o.dense for o in outcomes],

@@ -23,6 +23,7 @@ from stretto.strategies.server_options import ServerOptions
 from stretto.workloads import learning_rate
 from stretto.workloads import saved_model as saved_models
 from stretto.workloads.agent_protocol import Agent, Report, Shard
+from stretto.workloads.allreduce_traffic import AllReduceTraffic, steps_for
 from stretto.workloads.base import IGNORED, Data, Split, Workload
 from stretto.workloads.best_weights import BestWeights
 from stretto.workloads.phases import phase, tracked
@@ -66,9 +67,15 @@ class TrainingStats:
     """
 
     def __init__(
-        self, agent: Agent, samples: int, description: Description, shared_bytes: Callable[[], int] = int
+        self,
+        agent: Agent,
+        samples: int,
+        description: Description,
+        allreduce: AllReduceTraffic,
+        shared_bytes: Callable[[], int] = int,
     ) -> None:
         self.agent = agent
+        self._allreduce = allreduce
         self._shared_bytes = shared_bytes
         self._curve: dict[int, tuple[float, int, float]] = {}
         self._description = description
@@ -120,6 +127,7 @@ class TrainingStats:
     def record_batch(self, shard: Shard, samples: int) -> None:
         """Counts a trained batch. The first one shows where this session began."""
         self.trained += samples
+        self._allreduce.count(shard.sample_progress, self.agent.size)
         if self._before is None:
             self._before = shard.sample_progress[0], self._earlier
 
@@ -157,8 +165,7 @@ class TrainingStats:
             seconds=self.seconds(),
             loss=loss,
             accuracy=accuracy,
-            bytes_sent=report.bytes_sent,
-            bytes_received=report.bytes_received,
+            sent_training=report.bytes_sent + self._shared_bytes() - self._sent_before,
             waiting=report.waiting - self._waited_before,
             earlier=self._earlier,
             done=done,
@@ -175,6 +182,8 @@ class TrainingStats:
         rmse: float | None,
         floor: float | None,
     ) -> Outcome:
+        if self.trained:  # (with local steps, the last samples count only at the last exchange)
+            self._allreduce.count(shard.sample_progress, last.agents)
         return Outcome(
             rank=last.rank,
             agents=last.agents,
@@ -188,12 +197,15 @@ class TrainingStats:
             rmse=rmse,
             floor=floor,
             metrics=dict(score.metrics),
-            bytes_sent=last.bytes_sent,
-            bytes_received=last.bytes_received,
+            bytes_sent=report.bytes_sent,
+            bytes_received=report.bytes_received,
             wire_sent=report.wire_sent,
             wire_received=report.wire_received,
             waiting=last.waiting,
-            sent_training=last.bytes_sent + self._shared_bytes() - self._sent_before,
+            sent_training=last.sent_training,
+            sent_by_allreduce=self._allreduce.sent,
+            allreduce_steps=self._allreduce.steps,
+            last_strategy=str(self.agent.strategy),
             curve=list(self._curve.values()),
             codec_seconds=report.codec_cpu,
             cpu_seconds=time.process_time() + report.communicator_cpu,
@@ -245,7 +257,7 @@ def train(
 
     model, device = _create_model(workload, model_name, loaded, strategy, seed, agent.device)
     description = saved_models.describe(workload, model_name, loaded)
-    stats = TrainingStats(agent, samples, description, shared_bytes)
+    stats = TrainingStats(agent, samples, description, AllReduceTraffic(model, samples, batch_size), shared_bytes)
     model, optimizer, _ = agent.prepare(model, workload.optimizer(model), stats, strategy=strategy, own_random=False)
     planned = samples * epochs if workload.decays and seconds is None and target is None else None
     set_learning_rate = learning_rate.schedule(optimizer, workload.lr, planned)
@@ -296,7 +308,7 @@ def train(
         if after > before and evaluator.test():
             break
         batch = agent.size * (requested or workload.batch_size_for(agent.size))
-        before, after = (_steps_for(trained, samples, batch) // CLOCK_CHECK_STEPS for trained in shard.sample_progress)
+        before, after = (steps_for(trained, samples, batch) // CLOCK_CHECK_STEPS for trained in shard.sample_progress)
         if seconds is not None and after > before and stats.mean_seconds() >= seconds:
             break
 
@@ -457,12 +469,6 @@ def _sparse_argument(workload: Workload, strategy: str) -> dict[str, bool]:
     chosen = parse_strategy_or_auto(strategy)
     served = isinstance(chosen, Strategy) and isinstance(chosen.exchange, ServerOptions) and chosen.signal == "gradient"
     return {"sparse": True} if workload.supports_sparse and served else {}
-
-
-def _steps_for(trained: int, samples: int, batch: int) -> int:
-    """Returns the number of steps in which ``trained`` samples are trained, with ``samples`` in an epoch."""
-    epochs, rest = divmod(trained, samples)
-    return epochs * math.ceil(samples / batch) + math.ceil(rest / batch)
 
 
 def _default_epochs(usual: int, seconds: float | None, target: float | None) -> int:

@@ -18,5 +18,7 @@ def test_equal_trainings_show_equal_traffic_and_curves(tmp_path):
         main(["compare", "digits", *options, f"--out={page}", f"--json={table}"])
     in_memory, ring, served = (row["sent"]["median"] for row in json.loads(table.read_text())["rows"])
     assert in_memory == pytest.approx(ring, rel=0.01) and served > 0.9 * ring
+    runs = json.loads(table.read_text())["runs"]
+    assert all(run["sent_by_allreduce"] == pytest.approx(runs[1]["sent_training"], rel=0.01) for run in runs)
     first, second, _ = re.findall(r'<polyline points="([^"]*)"', page.read_text())[-3:]
     assert first == second and len(first.split()) == 4

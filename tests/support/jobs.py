@@ -20,6 +20,7 @@ class SingleAgent:
 
     label, rank, size, steps = 0, 0, 1, 0
     network, device = Network(), CPU
+    strategy = "allreduce"
 
     def synchronize(self) -> None:
         pass
@@ -61,7 +62,7 @@ def outcome(rank: int, **changes: Any) -> Outcome:
         "rank": rank, "agents": 4, "steps": 1, "samples": 2, "trained": 8, "proof": PROOF, "seconds": 2.0,
         "accuracy": 0.9, "loss": 0.1, "bytes_sent": 1000, "bytes_received": 1000, "wire_sent": 1010,
         "wire_received": 1010, "waiting": 0.5, "sent_training": 900, "codec_seconds": 0.0, "dense": 0, "coded": 0,
-        "rate": 1e6, "digest": "d",
+        "rate": 1e6, "digest": "d", "sent_by_allreduce": 3600, "allreduce_steps": 1, "last_strategy": "allreduce",
     }  # fmt: skip
     return Outcome(**(values | changes))
 
@@ -69,7 +70,7 @@ def outcome(rank: int, **changes: Any) -> Outcome:
 def progress(**changes: Any) -> Progress:
     values: dict[str, Any] = {
         "rank": 0, "agents": 4, "step": 3, "epoch": 1, "samples": 96, "seconds": 2.0, "loss": 0.25, "accuracy": 0.5,
-        "bytes_sent": 10**7, "bytes_received": 10**7, "waiting": 0.5,
+        "sent_training": 10**7, "waiting": 0.5,
     }  # fmt: skip
     return Progress(**(values | changes))
 

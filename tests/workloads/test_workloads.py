@@ -414,8 +414,7 @@ def test_progress_messages_never_block_training(tmp_path: Path, make_fifo: Calla
         seconds=1.0,
         loss=1.0,
         accuracy=None,
-        bytes_sent=0,
-        bytes_received=0,
+        sent_training=0,
         waiting=0,
     )
     without_reader = ProgressPipe(tmp_path)

@@ -52,14 +52,15 @@ class Ddp:
         self.label = self.rank = me.rank
         self.device = choose_device(me.local_rank, os.environ)
         self.size, self.steps, self.network = me.size, 0, Network()
-        self._kind, self._trace, self._begin = kind, EventLog(me.trace, me.rank), time.monotonic()
+        self.strategy = kind
+        self._trace, self._begin = EventLog(me.trace, me.rank), time.monotonic()
         self._own: nn.Module = nn.Module()
         self._shard: Shard | None = None
         self._trace.event("join", epoch=1, agents=me.size, hosts=[0] * me.size, link="gloo")
 
     def prepare(self, model: Any, *optimizers: Any, strategy: Any = "", own_random: bool = True) -> tuple[Any, ...]:
         self._own, found = model, DistributedDataParallel(model, broadcast_buffers=False)
-        match self._kind:
+        match self.strategy:
             case "ddp(fp16)":
                 found.register_comm_hook(None, default_hooks.fp16_compress_hook)
             case "ddp(powersgd)":
@@ -68,7 +69,7 @@ class Ddp:
             case "ddp(stretto, int8)":
                 found.register_comm_hook(*coded("int8"))
         optimizers[0].register_step_post_hook(self._stepped)
-        self._trace.event("prepare", strategy=self._kind)
+        self._trace.event("prepare", strategy=self.strategy)
         return (found, *optimizers)
 
     def _stepped(self, *_: Any) -> None:

@@ -110,7 +110,8 @@ class JointRollout:
                 train()
                 has_trained = True
             counts = torch.tensor([model._n_updates, updates.steps])
-            is_complete = copy_from_first(agent, model, counts, is_new=has_trained)
+            with agent.loop.waiting():
+                is_complete = copy_from_first(agent, model, counts, is_new=has_trained)
         if is_complete and not has_trained:
             model._n_updates, steps = counts.tolist()
             updates.add_steps(steps)
@@ -125,7 +126,8 @@ class JointRollout:
         numbers = [1, needs_exchange, takes_copies, np.random.randint(1 << 31), checksum(model), model._n_updates]
         buffers = [] if self._statistics is None else [b.numpy() for b in self._statistics.buffers()]
         own = [np.array(numbers, dtype=np.int64), *buffers, *arrays_of(buffer)]
-        rows = [Row(parts, len(buffers)) for parts in gather_rows(self._agent, own) if parts[0][_PRESENT]]
+        with self._agent.loop.waiting():
+            rows = [Row(parts, len(buffers)) for parts in gather_rows(self._agent, own) if parts[0][_PRESENT]]
         if len({tuple(row.numbers[_CHECKSUM:]) for row in rows}) > 1:
             self._agent.broadcast(model.policy, OptimizerState(model.policy.optimizer))
             model._n_updates = int(rows[0].numbers[_UPDATES])
