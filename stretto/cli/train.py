@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from typing import Any
 
 import click
 import msgspec
 from rich.console import Console
+from rich.table import Table
 
 from stretto.cli import _event_logs, _options, _output, _policies, _strategy_costs, _tracking
 from stretto.cli._live_table import progress_view
@@ -152,6 +154,8 @@ def print_summary(console: Console, result: Result) -> None:
     if (baseline := result.baseline) is not None:
         value = _output.percent(baseline.value) if baseline.metric == "accuracy" else f"{baseline.value:.4f}"
         console.print(f"baseline: {baseline.metric} {value} by {baseline.method}")
+    if result.metrics_by_type:
+        console.print(_table_of_types(result.metrics_by_type))
     samples, seconds = result.session
     resumed = f", {samples:,} of them in this session," if result.before[0] else ""
     console.print(
@@ -165,6 +169,15 @@ def print_summary(console: Console, result: Result) -> None:
         else f"the weights differ between agents, checksums: {', '.join(result.digests)}"
     )
     console.print(f"{result.proof}; {weights}")
+
+
+def _table_of_types(metrics: Mapping[str, Mapping[str, float]]) -> Table:
+    table, shares = Table("entity", box=None, pad_edge=False), ("precision", "recall", "F1")
+    for name in (*shares, "in the test data"):
+        table.add_column(name, justify="right")
+    for kind, values in metrics.items():
+        table.add_row(kind, *(f"{values[name]:.4f}" for name in shares), f"{values['support']:,.0f}")
+    return table
 
 
 def _loss_text(result: Result) -> str:

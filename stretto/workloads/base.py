@@ -19,6 +19,8 @@ metric
     ``is_correct`` gives the accuracy, which ``--target`` refers to. Targets of :data:`IGNORED` do not count: use it to
     pad sequences. Other metrics, such as F1, follow from sums over the test data: ``sums(output, targets)`` returns
     those of a batch, always ``number_of_sums``, and ``metrics(sums)`` the metrics by name, from the sums of all agents.
+    If the metadata name ``types``, as of entities, ``_sums_by_type`` returns these sums for each type. The last sum is
+    then the number of true cases.
 predictions
     ``predict(model, path, metadata)`` yields one row for each sample in a file, in their order: first the columns of
     the file, then ``prediction``. ``metadata`` is that of the training data, with what the model does not know, such as
@@ -216,6 +218,7 @@ class Workload:
     former: Mapping[str, Any] = field(default_factory=dict)
     variants: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     roles: tuple[str, ...] = ()
+    _sums_by_type: Callable[[Any, Tensor], Sequence[Sequence[float]]] | None = None
 
     @property
     def settings(self) -> dict[str, Any]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
+from typing import TypeAlias
 
 import torch
 from torch import Tensor
@@ -13,6 +14,9 @@ from stretto.workloads.base import IGNORED
 from stretto.workloads.readers import conll
 from stretto.workloads.result import Baseline
 from stretto.workloads.taggers import most_likely_tags, shape
+
+_Tags: TypeAlias = tuple[Sequence[int], Sequence[int]]
+"""The predicted and the true tags of a sentence."""
 
 
 def tag_names(types: Sequence[str]) -> list[str]:
@@ -29,15 +33,31 @@ def is_correct(potentials: Tensor, tags: Tensor) -> Tensor:
 
 def count_entities(potentials: Tensor, tags: Tensor) -> tuple[int, int, int]:
     """Returns the numbers of entities that are found with the right words and type, that are found, and that exist."""
+    return _count_matches(_sentences(potentials, tags))
+
+
+def count_entities_by_type(potentials: Tensor, tags: Tensor) -> list[list[int]]:
+    """Returns the numbers of :func:`count_entities` for each type of entity."""
+    counts = _count_by_type(_sentences(potentials, tags))
+    return [[count[kind] for count in counts] for kind in range(potentials.shape[-1] // 2)]
+
+
+def _sentences(potentials: Tensor, tags: Tensor) -> Iterator[_Tags]:
     rows = zip(most_likely_tags(potentials).tolist(), tags.tolist(), (tags != IGNORED).sum(1).tolist(), strict=True)
-    return _count_matches((row[:length], truth[:length]) for row, truth, length in rows)
+    return ((row[:length], truth[:length]) for row, truth, length in rows)
 
 
-def _count_matches(sentences: Iterable[tuple[Sequence[int], Sequence[int]]]) -> tuple[int, int, int]:
-    correct = found = existing = 0
+def _count_matches(sentences: Iterable[_Tags]) -> tuple[int, int, int]:
+    correct, found, existing = _count_by_type(sentences)
+    return correct.total(), found.total(), existing.total()
+
+
+def _count_by_type(sentences: Iterable[_Tags]) -> tuple[Counter[int], Counter[int], Counter[int]]:
+    correct, found, existing = Counter[int](), Counter[int](), Counter[int]()
     for predicted, truth in sentences:
         ours, theirs = set(entities(predicted)), set(entities(truth))
-        correct, found, existing = correct + len(ours & theirs), found + len(ours), existing + len(theirs)
+        for counter, some in ((correct, ours & theirs), (found, ours), (existing, theirs)):
+            counter.update(kind for kind, _, _ in some)
     return correct, found, existing
 
 

@@ -27,7 +27,14 @@ from stretto.core.logging import logger
 from stretto.errors import DataError
 from stretto.workloads.base import IGNORED, Data, Examples, Row, Workload
 from stretto.workloads.download import Remote, Source, locate
-from stretto.workloads.entities import count_entities, f1, is_correct, lookup_baseline, tag_names
+from stretto.workloads.entities import (
+    count_entities,
+    count_entities_by_type,
+    f1,
+    is_correct,
+    lookup_baseline,
+    tag_names,
+)
 from stretto.workloads.predictions import warn_of_unknown
 from stretto.workloads.readers import conll, word_vectors
 from stretto.workloads.readers.choices import CHOSEN, NONE, Choices
@@ -146,7 +153,7 @@ def _read_parts(files: Parts[Path], choices: Choices) -> tuple[_Sentences, _Sent
             )
         train, test = train[:at], train[at:]
         logger.info("%s: the last fifth of the sentences (%d) is for testing", first.name, len(test))
-    return train, test, development, choices
+    return train, _with_whole_entities(test), _with_whole_entities(development), choices
 
 
 def _types(sentences: Sequence[conll.Sentence]) -> set[str]:
@@ -226,6 +233,18 @@ def _divided(sentences: _Sentences) -> _Sentences:
         for sentence in sentences
         for at in range(0, len(sentence.words), LONGEST)
     ]
+
+
+def _with_whole_entities(sentences: _Sentences) -> _Sentences:
+    """Moves each division of a long sentence to the end of the entity that it cuts, so that this one counts once."""
+    found = sentences[:1]
+    for words, tags in ((x.words, x.tags) for x in sentences[1:]):
+        at = next((i for i, tag in enumerate(tags) if not tag.startswith("I-")), len(tags))
+        if at:
+            found[-1] = conll.Sentence((*found[-1].words, *words[:at]), (*found[-1].tags, *tags[:at]))
+        if at < len(tags):
+            found.append(conll.Sentence(words[at:], tags[at:]))
+    return found
 
 
 def _key(word: str) -> str:
@@ -313,6 +332,7 @@ def _workload(name: str, about: str, source: Source) -> Workload:
         sums=count_entities,
         number_of_sums=3,
         metrics=f1,
+        _sums_by_type=count_entities_by_type,
         pretrained=partial(_pretrained, source),
         roles=(conll.WORD, conll.TAG, *_PARTS),
     )

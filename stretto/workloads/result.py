@@ -117,6 +117,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     rmse: float | None = None
     floor: float | None = None
     metrics: dict[str, float] = {}
+    metrics_by_type: dict[str, dict[str, float]] = {}
     bytes_sent: int
     bytes_received: int
     wire_sent: int
@@ -152,6 +153,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
         floor: lowest possible RMSE; null if it is not known.
         ratio: ``rmse`` divided by ``floor``.
         metrics: other metrics of the workload on the test data, by name.
+        metrics_by_type: for a tagger, these metrics for each type of entity, and its ``support``: how many there are.
         baseline: the result of the strongest simple method; null if the workload has none.
         reached: whether the target accuracy was reached; null without a target.
         proof: text about how often each sample was trained, from the record of trained samples.
@@ -190,6 +192,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     floor: float | None
     ratio: float | None
     metrics: dict[str, float] = {}
+    metrics_by_type: dict[str, dict[str, float]] = {}
     baseline: Baseline | None = None
     reached: bool | None
     proof: str
@@ -248,6 +251,7 @@ def combine(job: Job, outcomes: Sequence[Outcome]) -> Result:
         floor=first.floor,
         ratio=first.rmse / first.floor if first.rmse and first.floor else None,
         metrics=first.metrics,
+        metrics_by_type=first.metrics_by_type,
         baseline=job.baseline,
         reached=None if job.target is None else first.accuracy >= job.target,
         proof=first.proof,

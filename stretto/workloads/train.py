@@ -29,6 +29,7 @@ from stretto.workloads.best_weights import BestWeights
 from stretto.workloads.phases import phase, tracked
 from stretto.workloads.result import Outcome, Progress
 from stretto.workloads.saved_model import Description
+from stretto.workloads.type_metrics import TypeMetrics
 
 UNLIMITED_EPOCHS = 1_000_000
 """Number of epochs if a time limit ends the training."""
@@ -48,11 +49,12 @@ TEST_BATCH_SIZE = 250
 
 @dataclass(frozen=True, slots=True)
 class Score:
-    """The result of a test. ``metrics``: those of the workload, by name."""
+    """The result of a test. ``metrics``: those of the workload, by name; ``by_type``: those of each type."""
 
     accuracy: float
     loss: float
     metrics: Mapping[str, float] = field(default_factory=dict)
+    by_type: Mapping[str, dict[str, float]] = field(default_factory=dict)
 
     @property
     def main(self) -> float:
@@ -197,6 +199,7 @@ class TrainingStats:
             rmse=rmse,
             floor=floor,
             metrics=dict(score.metrics),
+            metrics_by_type=dict(score.by_type),
             bytes_sent=report.bytes_sent,
             bytes_received=report.bytes_received,
             wire_sent=report.wire_sent,
@@ -427,10 +430,12 @@ def evaluate(agent: Agent, workload: Workload, model: nn.Module, split: Split, d
     """
     inputs, targets = (t.tensor_split(agent.size)[agent.rank] for t in split)
     batches = tracked(_test_batches(inputs, targets), "evaluating", math.ceil(len(targets) / TEST_BATCH_SIZE))
-    sums = sum_over_tests(workload, model, starmap(data.batch, batches))
+    by_type = TypeMetrics(workload, data)
+    sums = sum_over_tests(workload, model, starmap(data.batch, batches), by_type.add)
     correct, counted, loss, samples, *others = (agent.mean(x) for x in sums)
     others = [x * agent.size for x in others]  # the metrics take sums, not means
-    return Score(correct / max(counted, 1e-9), loss / samples, workload.metrics(others) if others else {})
+    metrics = workload.metrics(others) if others else {}
+    return Score(correct / max(counted, 1e-9), loss / samples, metrics, by_type.of_all_agents(agent))
 
 
 def count_correct(workload: Workload, model: nn.Module, inputs: Tensor, targets: Tensor) -> tuple[int, float, int]:
@@ -446,9 +451,17 @@ def _test_batches(inputs: Tensor, targets: Tensor) -> Iterable[Split]:
 
 
 @torch.no_grad()
-def sum_over_tests(workload: Workload, model: nn.Module, batches: Iterable[Split]) -> list[float]:
+def sum_over_tests(
+    workload: Workload,
+    model: nn.Module,
+    batches: Iterable[Split],
+    on_output: Callable[[Any, Tensor], None] = lambda *_: None,
+) -> list[float]:
     """Returns sums over test data: correct outputs, targets that count, the losses of the samples, the number of
     samples, and then the sums that the workload has for its own metrics.
+
+    Args:
+        on_output: called with the output of the model and the targets of each batch.
     """
     total = [0.0] * (4 + workload.number_of_sums)
     model.eval()
@@ -456,6 +469,7 @@ def sum_over_tests(workload: Workload, model: nn.Module, batches: Iterable[Split
     for batch in batches:
         x, y = (one.to(device) for one in batch)
         output, counts = model(x), y != IGNORED
+        on_output(output, y)
         correct = int((workload.is_correct(output, y) & counts).sum())
         loss = float(workload.loss(output, y)) * len(y)
         found = (correct, int(counts.sum()), loss, len(y), *workload.sums(output, y))

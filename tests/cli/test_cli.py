@@ -15,11 +15,12 @@ from typing import Any
 import msgspec
 import pytest
 from rich.table import Table
-from support.jobs import PROOF, outcome, progress
+from support.jobs import PROOF, job, outcome, progress
 
 from stretto import cli
 from stretto.cli import _live_table, _output, _training_jobs
 from stretto.cli.compare import canonical_text, cost_table, make_row, progress_table, without_codec
+from stretto.cli.train import print_summary
 from stretto.core import registry
 from stretto.errors import ScriptFailed
 from stretto.launch.local import LaunchOptions
@@ -204,6 +205,14 @@ def test_train_writes_a_result_with_the_documented_keys(
     } <= set(result)
     (job,) = successful_agents
     assert (job.batch_size, job.epochs) == (64, 1) and not Path(job.folder).exists()
+
+
+def test_the_summary_of_a_tagger_has_a_row_for_each_type(capsys: pytest.CaptureFixture[str]) -> None:
+    metrics = {"[bold]PER": {"F1": 0.4, "precision": 1.0, "recall": 0.25, "support": 1200}}
+    print_summary(_output.console(None), combine(job(), [outcome(0, metrics_by_type=metrics)]))
+    assert "precision recall F1 in the test data [bold]PER 1.0000 0.2500 0.4000 1,200" in " ".join(
+        capsys.readouterr().out.split()
+    )
 
 
 def test_json_is_the_only_text_on_standard_output(stretto: Any, successful_agents: list[Job]) -> None:

@@ -45,6 +45,9 @@ class SingleAgent:
     def mean(self, value: float, /) -> float:
         return value
 
+    def gather(self, value: Any, /) -> list[Any]:
+        return [value]
+
     def digest(self) -> str:
         return "d"
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
@@ -18,7 +19,8 @@ from stretto.errors import DataError
 from stretto.workloads import entities, ner
 from stretto.workloads.base import IGNORED
 from stretto.workloads.taggers import crf_loss, most_likely_tags, shape
-from stretto.workloads.train import train
+from stretto.workloads.train import evaluate, train
+from stretto.workloads.type_metrics import TypeMetrics
 
 TEXT = "Anna B-PER\nvisits O\nParis B-LOC\n\nParis B-LOC\nis O\nlarge O\n\nAnna B-PER\nMay I-PER\nsleeps O\n\n"
 
@@ -81,6 +83,54 @@ def test_entities_count_only_with_the_right_words_and_type() -> None:
     potentials = torch.nn.functional.one_hot(found, 5).float().unsqueeze(2).expand(-1, -1, 5, -1)
     assert entities.count_entities(potentials, truth) == (2, 4, 4)
     assert entities.f1((2, 4, 8)) == {"F1": pytest.approx(1 / 3), "precision": 0.5, "recall": 0.25}
+
+
+def random_tags(draw: random.Random, prefixes: str, length: int) -> list[str]:
+    """Returns tags in any order, also in one that no scheme allows."""
+    return draw.choices(["O", "O", *(f"{a}-{b}" for a in prefixes for b in ("LOC", "PER", "work-of-art"))], k=length)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("prefixes", ["BI", "BIES"])
+def test_each_type_has_the_metrics_of_seqeval(prefixes: str, tmp_path: Path) -> None:
+    seqeval = pytest.importorskip("seqeval.metrics", reason="pip install seqeval")
+    draw = random.Random(0)
+    truth = [random_tags(draw, prefixes, draw.randint(1, 9)) for _ in range(300)]
+    found = [[tag if tag[0] in "BI" and draw.random() < 0.8 else random_tags(draw, "BI", 1)[0] for tag in row]
+             for row in truth]  # fmt: skip
+    text = "\n".join("".join(f"word {tag}\n" for tag in row) for row in truth)
+    written(tmp_path, "a B-unseen\n", "own.train"), written(tmp_path, text, "own.test")
+    data = ner.WORKLOAD.load(tmp_path)
+    names, rows = entities.tag_names(data.metadata["types"]), iter(found)
+
+    class Tagger(torch.nn.Module):
+        def forward(self, x: Tensor) -> Tensor:
+            tags = [[*map(names.index, next(rows)), *[0] * 9][: x.shape[1]] for _ in x]
+            return torch.eye(len(names))[torch.tensor(tags)].unsqueeze(2).expand(-1, -1, len(names), -1)
+
+    ours = evaluate(SingleAgent(), ner.WORKLOAD, Tagger(), data.test, data)
+    theirs = seqeval.classification_report(truth, found, output_dict=True)
+    assert set(ours.by_type) == {name for name in theirs if not name.endswith(" avg")}
+    for kind, values in (*ours.by_type.items(), ("micro avg", ours.metrics)):
+        assert values == pytest.approx({name: theirs[kind][name.replace("F1", "f1-score")] for name in values})
+        assert 0.1 < values["F1"] < 0.9
+
+
+def test_the_metrics_of_each_type_cover_the_parts_of_all_agents(tmp_path: Path) -> None:
+    data = ner.WORKLOAD.load(written(tmp_path, TEXT))
+    other = torch.tensor([[0.0, 0, 0], [1, 2, 4]])
+    agent = Mock(gather=lambda own: [own, other, other])
+    assert TypeMetrics(ner.WORKLOAD, data).of_all_agents(agent) == {
+        "PER": {"F1": pytest.approx(1 / 3), "precision": 0.5, "recall": 0.25, "support": 8}
+    }
+
+
+def test_an_entity_at_the_division_of_a_long_sentence_counts_once(tmp_path: Path) -> None:
+    written(tmp_path, TEXT, "own.train")
+    written(tmp_path, "a O\n" * 127 + "Anna B-PER\nMay I-PER\nsleeps O\n", "own.test")
+    data = ner.WORKLOAD.load(tmp_path)
+    rows = [row[row != IGNORED].tolist() for row in data.batch(*data.test)[1]]
+    assert [list(entities.entities(row)) for row in rows] == [[(1, 127, 129)], []]
 
 
 def test_a_folder_can_have_the_files_of_conll_2003(tmp_path: Path) -> None:

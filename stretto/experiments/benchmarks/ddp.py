@@ -84,6 +84,11 @@ class Ddp:
         dist.all_reduce(x)
         return float(x) / self.size
 
+    def gather(self, value: Tensor, /) -> list[Tensor]:
+        values = [torch.empty_like(value) for _ in range(self.size)]
+        dist.all_gather(values, value)
+        return values
+
     def observe(self, loss: Tensor) -> None:
         if self._trace.due and self._shard is not None:
             seconds, trained = time.monotonic() - self._begin, self._shard.ledger.trained
