@@ -65,7 +65,7 @@ def train(
     mnist          images of 28 x 28 pixels                     a directory with IDX files
     fashion-mnist  the same, of clothes                         a directory with IDX files
     images         the class of an image                        a directory with a subdirectory per class
-    text           the class of a text                          a table: text, label
+    text           the class of a text                          a table: text, label; or a subdirectory per class
     ner            names of persons, places, ... in sentences   CoNLL: a word and its tag in each line
     wnut17         the same, of short texts from the web        the same
     shakespeare    the next character of a text                 a text file

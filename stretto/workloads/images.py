@@ -9,8 +9,7 @@ of the package.
 
 from __future__ import annotations
 
-import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,13 +25,12 @@ from stretto.workloads.held_out import hold_out, warn_of_repeated
 from stretto.workloads.models import ColourCNN
 from stretto.workloads.predictions import most_likely, outputs
 from stretto.workloads.readers.choices import log_use
+from stretto.workloads.readers.class_folders import find_parts, subfolders, without_outer_folders
 from stretto.workloads.readers.files import shorten
 from stretto.workloads.readers.image_files import find_images, is_image, read_images
 
 SIDE: Final = 64
 """Height and width to which the images are resized."""
-_TRAINING: Final = ("train", "training")
-_TESTING: Final = ("test", "testing", "valid", "validation", "val")
 _UNREADABLE: Final = (".heic", ".heif", ".cr2", ".nef", ".arw", ".dng", ".svg", ".psd")
 """Images that Pillow does not read."""
 _CHUNK: Final = 1000
@@ -50,32 +48,10 @@ def find(path: Path | None) -> Path | None:
         return None
     if not path.is_dir():
         raise DataError(f"{path} is not a folder; {_LAYOUT}")
-    path = _without_outer_folders(path)
-    if len(_subfolders(path)) < 2:
-        raise DataError(f"{path} has {len(_subfolders(path))} subfolders; {_LAYOUT}")
+    path = without_outer_folders(path, is_image)
+    if len(subfolders(path)) < 2:
+        raise DataError(f"{path} has {len(subfolders(path))} subfolders; {_LAYOUT}")
     return path
-
-
-def _without_outer_folders(path: Path) -> Path:
-    """Returns the first folder that has images or several subfolders. Archives often have one more folder."""
-    while len(folders := _subfolders(path)) == 1 and not any(map(is_image, folders[0].iterdir())):
-        path = folders[0]
-    return path
-
-
-def _find_part(path: Path, names: Collection[str]) -> Path | None:
-    """Returns the subfolder for training or testing, which has subfolders itself. A class may be named ``train``."""
-    for name in names:
-        for folder in _subfolders(path):
-            inner = _without_outer_folders(folder)
-            if name in re.split(r"[\W\d_]+", folder.name.lower()) and _subfolders(inner):
-                return inner
-    return None
-
-
-def _subfolders(path: Path) -> list[Path]:
-    """Returns the subfolders that contain something, without hidden ones such as ``__MACOSX``."""
-    return [x for x in sorted(path.iterdir()) if x.is_dir() and not x.name.startswith((".", "__")) and any(x.iterdir())]
 
 
 def load(path: Path | None) -> Data:
@@ -86,10 +62,8 @@ def load(path: Path | None) -> Data:
     """
     if path is None:
         return _from_digits()
-    train, test = _find_part(path, _TRAINING) or path, _find_part(path, _TESTING)
-    if train == path:
-        test = None
-    classes = [folder.name for folder in _subfolders(train)]
+    train, test = find_parts(path, is_image)
+    classes = [folder.name for folder in subfolders(train)]
     if len(classes) < 2:
         raise DataError(f"{train} has images of {len(classes)} classes; {_LAYOUT}")
     images, labels = _read_classes(train, classes)
@@ -114,7 +88,7 @@ def _data(train: Split, test: Split, classes: list[str]) -> Data:
 
 def _read_classes(folder: Path, classes: list[str]) -> Split:
     """Returns the images of all classes in a folder, and their classes."""
-    unknown = {x.name for x in _subfolders(folder)} - set(classes)
+    unknown = {x.name for x in subfolders(folder)} - set(classes)
     if unknown:
         raise DataError(f"{folder} has images of classes that are not trained: {shorten(', '.join(sorted(unknown)))}")
     paths, labels = list[Path](), list[int]()

@@ -1,8 +1,9 @@
 """``text``: classification of texts, such as questions by intent, or reviews by sentiment.
 
-One's own file is a table with a column ``text`` and a column ``label``, or others of the usual names. A tenth of the
-rows is for testing, unless there are data for testing. The default data are 13,083 questions of bank customers with 77
-intents: I. Casanueva et al., "Efficient intent detection with dual sentence encoders", arXiv:2003.04807 (CC BY 4.0).
+One's own file is a table with a column ``text`` and a column ``label``, or others of the usual names. A folder can
+instead have a subfolder of ``.txt`` files for each class. A tenth of the texts is for testing, unless there are data
+for testing. The default data are 13,083 questions of bank customers with 77 intents: I. Casanueva et al., "Efficient
+intent detection with dual sentence encoders", arXiv:2003.04807 (CC BY 4.0).
 
 The default model is that of :mod:`~stretto.workloads.ngrams`. The model ``words`` reads the words of a text, their
 beginnings, and pairs of words, each hashed to a number. ``--model`` also takes a pretrained model of Hugging Face, by
@@ -147,7 +148,7 @@ def load_encoded(path: Path | None, encode: Encode, choices: Choices = NONE, *, 
     if not 1 < len(classes) <= max(2, len(train.labels) // 2):
         raise DataError(
             f"{train.name}: {len(train.labels)} texts have {len(classes)} different labels, so there is nothing to "
-            "learn; name the column of the labels with --use label=COLUMN"
+            "learn; give more texts for each label, or name a table's column of labels with --use label=COLUMN"
         )
     number = {name: i for i, name in enumerate(classes)}
     y = torch.tensor([number[name] for name in labels])
@@ -210,7 +211,7 @@ def _baseline(texts: list[str], labels: Tensor, tested: list[str], truth: Tensor
 def predict(
     model: nn.Module, path: Path, metadata: Mapping[str, Any], encode: Encode = encode, choices: Choices = NONE
 ) -> Iterator[Row]:
-    """Yields each row of a table, or each line of a ``.txt`` file, with the class of its text."""
+    """Yields each row of a table, line of a ``.txt`` file, or such file of a folder, with the class of its text."""
     table, text = reader.read_unlabeled(path, _with_former_column(replace(choices, trained=metadata)))
     separates = metadata.get(_SEPARATES, False)
     if isinstance(model, ngrams.NgramClassifier):  # (the other models have no list of the words that they know)
@@ -249,7 +250,12 @@ WORKLOAD: Final = Workload(
     epochs=8,
     fewest_steps=200,
     decays=True,
-    examples=Examples("new.csv", "own.csv", "a table (CSV, JSON, xlsx, Parquet) with the columns text and label"),
+    examples=Examples(
+        "new.csv",
+        "own.csv",
+        "a table (CSV, JSON, xlsx, Parquet) with the columns text and label, or a folder with a subfolder of .txt "
+        "files for each class",
+    ),
     predict=predict,
     pretrained=pretrained,
     variants={

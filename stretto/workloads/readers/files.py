@@ -10,9 +10,11 @@ import codecs
 import gzip
 import re
 import zlib
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
+from stretto.core.logging import logger
 from stretto.errors import DataError
 from stretto.workloads.readers.code_pages import decode_code_page
 
@@ -70,6 +72,42 @@ def check_size(size: int, name: str, most: int = MOST_BYTES) -> None:
 def read_text(path: Path, most: int = MOST_BYTES) -> str:
     """Returns the text in a file. For the errors see :func:`read_bytes` and :func:`decode`."""
     return decode(read_bytes(path, most), str(path))
+
+
+def read_texts(paths: Iterable[Path], name: str) -> list[str]:
+    """Returns the texts in many short files. ``name`` is that of their folder, for messages.
+
+    One such file is too little to tell a code page, so those that are not Unicode are decoded together.
+
+    Raises:
+        DataError: see :func:`read_text`. The limit is for all files together.
+    """
+    contents, size = dict[str, bytes](), 0
+    for path in paths:
+        contents[str(path)] = read_bytes(path)
+        check_size(size := size + len(contents[str(path)]), name)
+    known = _decode_together({file: content for file, content in contents.items() if _has_code_page(content)}, name)
+    return [known[file] if file in known else decode(content, file) for file, content in contents.items()]
+
+
+def _has_code_page(content: bytes) -> bool:
+    marks = (*_FORMATS, *(mark for mark, _ in _BYTE_ORDER_MARKS))
+    is_utf8 = content.decode(errors="ignore").encode() == content
+    return not (is_utf8 or content.startswith(marks) or b"\0" in content)
+
+
+def _decode_together(contents: Mapping[str, bytes], name: str) -> dict[str, str]:
+    """Returns the texts by their files; none if no encoding is certain for all. Then each file has its own error."""
+    if len(contents) < 2:
+        return {}
+    try:
+        texts = decode_code_page(b"\n\0\n".join(contents.values()), name, 0).split("\n\0\n")
+    except DataError:
+        logger.warning(
+            "%s: %s are not UTF-8, and no other encoding is certain for all", name, counted(len(contents), "file")
+        )
+        return {}
+    return dict(zip(contents, texts, strict=True))
 
 
 def decode(content: bytes, name: str) -> str:

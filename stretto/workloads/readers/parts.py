@@ -51,7 +51,7 @@ def published_file(folders: Iterable[Path], names: Collection[str]) -> Path | No
     found = next((folder / name for folder in folders for name in names if (folder / name).is_file()), None)
     if found is not None:
         beside = {file.name for file in _files(found.parent, SUFFIXES)} | _named_like_parts(found.parent)
-        _log_unused(found.parent, sorted(beside - {found.name}))
+        log_unused(found.parent, sorted(beside - {found.name}))
     return found
 
 
@@ -92,7 +92,7 @@ def find_files(
         )
     used = {file.relative_to(path).parts[0] for files in parts.values() for file in files if file.is_relative_to(path)}
     notable = {x.name for files in found.values() for x in files if x.parent == path} | _named_like_parts(path)
-    _log_unused(path, sorted(notable - used))
+    log_unused(path, sorted(notable - used))
     return _separate(parts)
 
 
@@ -146,6 +146,22 @@ def find_tables(
     return Parts(train, read(TEST, files.test), read(DEV, files.dev))
 
 
+def may_have_tables(folder: Path) -> bool:
+    return bool(_candidates(folder, SUFFIXES, ()))
+
+
+def certain_tables(folder: Path) -> list[Path]:
+    """Returns the files in a folder that must be tables. A ``.txt`` file may be a README, unless it is for training."""
+    return [x for x in _files(folder, SUFFIXES) if ".txt" not in x.name.lower() or _named_like(TRAIN, [x.name])]
+
+
+def has_folders_of_tables(folder: Path) -> bool:
+    """Returns whether the subfolders are parts, and not classes of which one happens to be named ``train``."""
+    names = [name for name in _candidates(folder, SUFFIXES, ()) if (folder / name).is_dir()]
+    has_tests = bool(_named_like(TEST, names) or _named_like(DEV, names))
+    return any(has_tests or certain_tables(folder / name) for name in _named_like(TRAIN, names))
+
+
 def _are_parts_in(folder: Path, files: Sequence[Path]) -> bool:
     return are_parts(files) and files[0].parent == folder
 
@@ -176,7 +192,7 @@ def _tables_of_file(path: Path, tables: Tables, choices: Choices, roles: Collect
         names = _assign([name for name in free if name != first], roles, {TRAIN, *named}) | named | {TRAIN: first}
     if TRAIN not in names or len(set(names.values())) < len(names):
         raise DataError(f"{path}: no table is left for training; name one with --use train=NAME")
-    _log_unused(path, [name for name in tables if name not in names.values()])
+    log_unused(path, [name for name in tables if name not in names.values()])
     files = {role: _named_files(path.parent, role, x, SUFFIXES) for role, x in names.items() if x not in tables}
     _separate({TRAIN: [path]} | files)
 
@@ -192,7 +208,7 @@ def _one_table(path: Path, role: str, most: int, *, spaces: bool = True) -> Tabl
 
 def _choose_table(path: Path, tables: Tables, role: str) -> Table:
     name = next(iter(_named_like(role, tables) or tables))
-    _log_unused(path, [other for other in tables if other != name])
+    log_unused(path, [other for other in tables if other != name])
     return tables[name]()
 
 
@@ -236,7 +252,7 @@ def _candidates(folder: Path, suffixes: Collection[str], ignored: Collection[str
 
 
 def _named_like_parts(folder: Path) -> set[str]:
-    names = [entry.name for entry in _entries(folder)]
+    names = [entry.name for entry in entries(folder)]
     return {name for role in _WORDS for name in names if _named_like(role, [name])}
 
 
@@ -246,10 +262,10 @@ def _files(folder: Path, suffixes: Collection[str]) -> list[Path]:
     def is_data(name: str) -> bool:
         return name.endswith(tuple(suffixes)) or any(name.rpartition(".")[2] in words for words in _WORDS.values())
 
-    return [x for x in _entries(folder) if x.is_file() and is_data(x.name.lower().removesuffix(".gz"))]
+    return [x for x in entries(folder) if x.is_file() and is_data(x.name.lower().removesuffix(".gz"))]
 
 
-def _entries(folder: Path) -> list[Path]:
+def entries(folder: Path) -> list[Path]:
     """Returns what is in a folder, without hidden files and the lock files of Excel."""
     try:
         return [entry for entry in sorted(folder.iterdir()) if not entry.name.startswith((".", "~$"))]
@@ -266,6 +282,6 @@ def _named_files(folder: Path, role: str, name: str, suffixes: Collection[str]) 
     return files
 
 
-def _log_unused(path: Path, names: Sequence[str]) -> None:
+def log_unused(path: Path, names: Sequence[str]) -> None:
     if names:
         logger.info("%s: not used: %s", path, ", ".join(names[:5]) + f" and {len(names) - 5} more" * (len(names) > 5))

@@ -1,4 +1,4 @@
-"""Reads texts and their labels from tables."""
+"""Reads texts and their labels from tables, or from folders of text files."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from typing import Final
 
 from stretto.core.logging import logger
 from stretto.errors import DataError
+from stretto.workloads.readers import text_folders
 from stretto.workloads.readers.choices import NONE, Choices, Role, log_use, simplify
 from stretto.workloads.readers.files import counted, decode, read_bytes, read_text, shorten
-from stretto.workloads.readers.parts import DEV, TEST, TRAIN, find_tables, table_to_predict
+from stretto.workloads.readers.parts import DEV, TEST, TRAIN, find_tables, may_have_tables, table_to_predict
 from stretto.workloads.readers.spaced_columns import parse_spaced
 from stretto.workloads.readers.table import Table, make_table
 
@@ -62,6 +63,29 @@ def read(path: Path, choices: Choices = NONE) -> tuple[LabeledTexts, LabeledText
     Raises:
         DataError: a file cannot be read, or the training data have no column with texts or labels.
     """
+    names_columns = any(choices.get(role.name) for role in (TEXT, LABEL))
+    folders = None if names_columns and path.is_dir() and may_have_tables(path) else text_folders.find(path, choices)
+    if folders is not None and names_columns:
+        raise DataError(f"{path} has folders of texts, which have no columns; leave out --use text and --use label")
+    train, test, later = _read_tables(path, choices) if folders is None else _read_folders(*folders, choices)
+    classes = choices.trained.get("classes", ())
+    spelling = _spellings(train.labels + (test.labels if test else []), classes, train.name)
+    train = replace(train, labels=[spelling[name] for name in train.labels])
+    if folders is None:
+        _warn_of_single_rows(train, classes)
+    return train, test and replace(test, labels=[spelling[name] for name in test.labels]), later
+
+
+def _read_folders(
+    train: Path, test: Path | None, choices: Choices
+) -> tuple[LabeledTexts, LabeledTexts | None, Choices]:
+    def read_part(folder: Path, purpose: str) -> LabeledTexts:
+        return LabeledTexts(str(folder), *text_folders.read_classes(folder, purpose))
+
+    return read_part(train, "training"), read_part(test, "testing") if test else None, choices.after({})
+
+
+def _read_tables(path: Path, choices: Choices) -> tuple[LabeledTexts, LabeledTexts | None, Choices]:
     parts = find_tables(path, choices, (TRAIN, TEST, DEV))
     table, text, label = _arrange(parts.train[0].with_data(), choices, is_first=True)
     if len(table.header) == 1:
@@ -79,14 +103,18 @@ def read(path: Path, choices: Choices = NONE) -> tuple[LabeledTexts, LabeledText
         test = _join([_read_further(x, later, "testing", trained) for x in parts.dev])
     elif parts.dev:
         log_use(parts.dev[0].name, "not used")
-    spelling = _spellings(train.labels + (test.labels if test else []), classes, train.name)
-    train = replace(train, labels=[spelling[name] for name in train.labels])
-    _warn_of_single_rows(train, classes)
-    return train, test and replace(test, labels=[spelling[name] for name in test.labels]), later
+    return train, test, later
 
 
 def read_unlabeled(path: Path, choices: Choices) -> tuple[Table, int]:
-    """Returns a table with all its rows, and the index of the texts. A ``.txt`` file can have a text in each line."""
+    """Returns a table with all its rows, and the index of the texts. A ``.txt`` file can have a text in each line.
+
+    A folder gives a row for each of its ``.txt`` files.
+    """
+    if path.is_dir():
+        rows = [list(row) for row in text_folders.read_all(path).items()]
+        log_use(path, counted(len(rows), "text"))
+        return Table(str(path), ("file", TEXT.name), rows, list(range(1, len(rows) + 1))), 1
     if spaced := _with_spaces(path, choices):
         table = spaced
     elif path.name.lower().removesuffix(".gz").endswith(".txt") and not _is_table(lines := _lines(path), choices):
