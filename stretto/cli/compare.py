@@ -7,6 +7,7 @@ time that it saves on the network is longer than the CPU time that it takes.
 from __future__ import annotations
 
 import statistics
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -20,6 +21,7 @@ from stretto.autotune import Auto, parse_strategy_or_auto
 from stretto.cli import _options, _output
 from stretto.cli._live_table import progress_view
 from stretto.cli._networks import link_of
+from stretto.cli._spreads import FEWEST_SEEDS, Spread, conclude
 from stretto.cli._training_jobs import launch
 from stretto.codecs import Identity
 from stretto.core import Strategy, registry
@@ -32,14 +34,10 @@ from stretto.workloads.result import Job, Result
 NOT_COUNTED: Final = "-"
 _NOISE: Final = 0.1
 """Step times that differ by less than this part are taken to be equal."""
-
-
-class Spread(msgspec.Struct, frozen=True):
-    """The median, minimum and maximum over several runs."""
-
-    median: float
-    least: float
-    most: float
+_LEGEND: Final = (
+    "Medians over the seeds, with their range. kB per step: what each agent sends. ratio: that of the codec.\n"
+    "times ideal: the time, over that of the same run without any waiting."
+)
 
 
 class Row(msgspec.Struct, frozen=True, kw_only=True):
@@ -101,18 +99,18 @@ def make_row(strategy: str, results: Sequence[Result], uncompressed: Sequence[Re
     ratio = sum(sum(r.dense) for r in results) / max(1, sum(sum(r.coded) for r in results))
     return Row(
         strategy=strategy,
-        accuracy=_spread([r.accuracy for r in results]),
-        seconds=_spread([r.seconds for r in results]),
-        samples=_spread([r.samples for r in results]),
+        accuracy=Spread.of([r.accuracy for r in results]),
+        seconds=Spread.of([r.seconds for r in results]),
+        samples=Spread.of([r.samples for r in results]),
         ideal=statistics.median(r.seconds / max(statistics.fmean(r.computing), 1e-9) for r in results),
         cpu_seconds=statistics.median(sum(r.cpu_seconds) for r in results),
         missed=sum(r.reached is False for r in results),
         counted=any(sum(r.waiting) + sum(r.bytes_sent) > 0 for r in results),
-        samples_per_second=_spread([r.speed for r in results]),
-        sent=_spread(_sent_per_step(results)),
-        waiting=_spread([statistics.fmean(r.waiting) / r.seconds for r in results]),
+        samples_per_second=Spread.of([r.speed for r in results]),
+        sent=Spread.of(_sent_per_step(results)),
+        waiting=Spread.of([statistics.fmean(r.waiting) / r.seconds for r in results]),
         ratio=ratio or 1.0,
-        codec_seconds=_spread(_codec_seconds_per_step(results)),
+        codec_seconds=Spread.of(_codec_seconds_per_step(results)),
         verdict=codec_verdict(results, ratio, uncompressed) if ratio else "",
     )
 
@@ -136,23 +134,32 @@ def codec_verdict(results: Sequence[Result], ratio: float, uncompressed: Sequenc
         return f"{estimate}: {conclusion}"
     step, plain_step = _seconds_per_step(results), _seconds_per_step(uncompressed)
     measured = f"measured: {_duration(step)} per step, {_duration(plain_step)} without the codec"
+    expected = f"{estimate}: it should {'' if pays else 'not '}pay off, but the step times"
+    if _is_within_spread(results, uncompressed):
+        return f"{expected} are within the spread of the seeds ({measured})"
     if step > (1 + _NOISE) * plain_step if pays else step < (1 - _NOISE) * plain_step:
-        return f"{estimate}: it should {'' if pays else 'not '}pay off, but the step times contradict this ({measured})"
+        return f"{expected} contradict this ({measured})"
     return f"{estimate}: {conclusion} ({measured})"
+
+
+def _is_within_spread(results: Sequence[Result], others: Sequence[Result]) -> bool:
+    """Returns whether the step times of two strategies overlap over several seeds."""
+    ours, theirs = (Spread.of([r.seconds / r.allreduce_steps for r in runs]) for runs in (results, others))
+    return len(results) > 1 and ours.overlaps(theirs)
 
 
 def _sent_per_step(results: Sequence[Result]) -> list[float]:
     """Returns, for each run, the bytes that an agent sends per step."""
-    return [statistics.fmean(r.sent_training) / r.steps for r in results]
+    return [statistics.fmean(r.sent_training) / r.allreduce_steps for r in results]
 
 
 def _codec_seconds_per_step(results: Sequence[Result]) -> list[float]:
     """Returns, for each run, the CPU time that an agent's codec takes per step."""
-    return [statistics.fmean(r.codec_seconds) / r.steps for r in results]
+    return [statistics.fmean(r.codec_seconds) / r.allreduce_steps for r in results]
 
 
 def _seconds_per_step(results: Sequence[Result]) -> float:
-    return statistics.median(r.seconds / r.steps for r in results)
+    return statistics.median(r.seconds / r.allreduce_steps for r in results)
 
 
 def _duration(seconds: float) -> str:
@@ -169,7 +176,7 @@ def progress_table(rows: Sequence[Row]) -> Table:
     table = _table("accuracy, %", "seconds", "samples", "samples/s")
     for r in rows:
         numbers = f"{r.samples.median:,.0f}", f"{r.samples_per_second.median:,.0f}"
-        table.add_row(r.strategy, _spread_text(r.accuracy, 100), _spread_text(r.seconds, 1), *numbers)
+        table.add_row(r.strategy, r.accuracy.describe(100), r.seconds.describe(), *numbers)
     return table
 
 
@@ -197,13 +204,24 @@ def _table(*names: str) -> Table:
     return table
 
 
-def _spread(values: Sequence[float]) -> Spread:
-    return Spread(statistics.median(values), min(values), max(values))
+def conclusions(rows: Sequence[Row], seeds: int, job: Job) -> list[str]:
+    """Says which strategies differ by more than their seeds do. A limit of the job is no result, and is left out.
 
-
-def _spread_text(spread: Spread, scale: float) -> str:
-    median, least, most = (f"{scale * x:.1f}" for x in (spread.median, spread.least, spread.most))
-    return median if spread.least == spread.most else f"{median} ({least} to {most})"
+    Args:
+        seeds: the fewest runs that a strategy has.
+    """
+    if len(rows) < 2:
+        return []
+    if seeds < FEWEST_SEEDS:
+        return [f"No strategy is called better: fewer than {FEWEST_SEEDS} seeds do not show how much its runs vary."]
+    accuracies = {row.strategy: row.accuracy for row in rows}
+    times = {row.strategy: row.seconds for row in rows if not row.missed}
+    found = []
+    if job.target is None:
+        found.append(conclude("Accuracy", "more accurate", accuracies, is_higher_better=True))
+    if len(times) > 1 and (job.seconds is None or job.target is not None):
+        found.append(conclude("Time", "faster", times, is_higher_better=False))
+    return found
 
 
 PEERS = ("ddp", "ddp(fp16)", "ddp(powersgd)", "ddp(stretto)", "ddp(stretto, int8)")
@@ -279,10 +297,11 @@ def compare(
     comparison = _Comparison(_output.console(json), agents, lab)
     for number, job in enumerate(jobs, 1):
         comparison.train(job, f"{number} of {len(jobs)}")
-    comparison.print()
+    findings = conclusions(comparison.rows, comparison.fewest_runs, jobs[0])
+    comparison.print(findings)
     title = f"{workload}: {agents} agents, {seeds} seed{'s' * (seeds > 1)}" + (f", {network}" if network else "")
     if out is not None:
-        out.write_text(comparison_page(title, comparison.page_rows()), encoding="utf-8")
+        out.write_text(comparison_page(title, comparison.page_rows(), findings), encoding="utf-8")
         comparison.console.print(f"written: {out}")
     found = {
         "workload": workload,
@@ -329,12 +348,17 @@ class _Comparison:
             make_row(name, results, by_text.get(without_codec(name), ())) for name, results in runs.items() if results
         ]
 
-    def print(self) -> None:
-        """Prints the tables, the verdicts on codecs, and the failures."""
+    @property
+    def fewest_runs(self) -> int:
+        return min(Counter(result.strategy for result in self.results).values(), default=0)
+
+    def print(self, findings: Sequence[str]) -> None:
+        """Prints the tables, what follows from them, the verdicts on codecs, and the failures."""
         rows = self.rows
         if rows:
             self.console.print(progress_table(rows))
             self.console.print(cost_table(rows))
+            self.console.print(_LEGEND, *findings, sep="\n")
         for row in rows:
             if row.verdict:
                 self.console.print(f"{row.strategy}: {row.verdict}")
@@ -348,11 +372,12 @@ class _Comparison:
         found = [
             ComparedRun(
                 strategy=row.strategy,
-                accuracy=f"{100 * row.accuracy.median:.1f}",
-                seconds=f"{row.seconds.median:.1f}",
-                samples=f"{row.samples.median:,.0f}",
-                sent=f"{row.sent.median / 1e3:,.1f}" if row.counted else NOT_COUNTED,
+                accuracy=row.accuracy.describe(100),
+                seconds=row.seconds.describe(),
+                samples=row.samples.describe(digits=0),
+                sent=row.sent.describe(1e-3) if row.counted else NOT_COUNTED,
                 ideal=f"{row.ideal:.2f}" if row.counted else NOT_COUNTED,
+                missed=row.missed,
                 curves=[result.curve for result in self.results if result.strategy == row.strategy],
             )
             for row in self.rows

@@ -15,7 +15,11 @@ Curve = Sequence[tuple[float, int, float]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ComparedRun:
-    """One strategy: its results as text, and for each run a curve of (seconds, samples, loss)."""
+    """One strategy: its results as text, and for each run a curve of (seconds, samples, loss).
+
+    Attributes:
+        missed: the number of runs that did not reach their target.
+    """
 
     strategy: str
     accuracy: str = ""
@@ -25,10 +29,12 @@ class ComparedRun:
     ideal: str = ""
     curves: Sequence[Curve] = field(default_factory=list)
     failed: str = ""
+    missed: int = 0
 
 
-def comparison_page(title: str, runs: Sequence[ComparedRun]) -> str:
-    """Return the page as HTML that needs no other files."""
+def comparison_page(title: str, runs: Sequence[ComparedRun], findings: Sequence[str] = ()) -> str:
+    """Return the page as HTML that needs no other files. ``findings``: sentences on what the table shows."""
+    sentences = "".join(f"<p>{html.escape(sentence)}</p>" for sentence in findings)
     rows = "".join(_row(run, COLOURS[i % len(COLOURS)]) for i, run in enumerate(runs))
     heads = "".join(
         f'<th scope="col" class="n">{name}</th>'
@@ -41,8 +47,9 @@ def comparison_page(title: str, runs: Sequence[ComparedRun]) -> str:
 <header><h1>{html.escape(title)}</h1></header>
 <main>
 <section><div class="scroll"><table><thead><tr><th scope="col">strategy</th>{heads}</tr></thead>
-<tbody>{rows}</tbody></table></div>
-<p class="none">Medians over seeds. The ideal is the same run with a network that takes no time.</p></section>
+<tbody>{rows}</tbody></table></div>{sentences}
+<p class="none">Medians over the seeds, with the lowest and highest value in parentheses. The charts have a line for
+each seed. The ideal is the same run with a network that takes no time.</p></section>
 <section class="half"><h2>Held-out loss over time</h2>{_chart(runs, 0)}</section>
 <section class="half"><h2>Held-out loss over samples</h2>{_chart(runs, 1)}</section>
 </main></html>
@@ -51,7 +58,8 @@ def comparison_page(title: str, runs: Sequence[ComparedRun]) -> str:
 
 def _row(run: ComparedRun, colour: str) -> str:
     name = f'<th scope="row"><ul class="key" style="margin:0"><li><i style="background:{colour}"></i>'
-    name += f"{html.escape(run.strategy)}</li></ul></th>"
+    missed = f' <span class="word">(runs that missed the target: {run.missed})</span>' if run.missed else ""
+    name += f"{html.escape(run.strategy)}{missed}</li></ul></th>"
     if run.failed:
         return f'<tr>{name}<td colspan="5" class="word">{html.escape(run.failed)}</td></tr>'
     cells = (run.accuracy, run.seconds, run.samples, run.sent, run.ideal)

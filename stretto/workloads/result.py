@@ -262,7 +262,7 @@ def combine(job: Job, outcomes: Sequence[Outcome]) -> Result:
         wire_received=[o.wire_received for o in outcomes],
         sent_training=[o.sent_training for o in outcomes],
         sent_by_allreduce=[o.sent_by_allreduce for o in outcomes],
-        allreduce_steps=first.allreduce_steps,
+        allreduce_steps=max(o.allreduce_steps for o in outcomes),
         last_strategy=first.last_strategy,
         codec_seconds=[o.codec_seconds for o in outcomes],
         cpu_seconds=[o.cpu_seconds for o in outcomes],

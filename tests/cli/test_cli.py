@@ -351,7 +351,12 @@ def test_rows_have_the_median_and_the_range() -> None:
 def run_result(sent: int, codec_seconds: float, *, seconds: float = 1.0, ratio: int = 0) -> list[Result]:
     """Returns the result of one run of 100 steps on a network of 1 MB/s; ``sent``: bytes per step."""
     job = Job(workload="digits", model="mlp", strategy="allreduce", link="tcp", batch_size=1, seed=0, folder="")
-    changes = {"steps": 100, "seconds": seconds, "sent_training": 100 * sent, "codec_seconds": 100 * codec_seconds}
+    changes = {
+        "allreduce_steps": 100,
+        "seconds": seconds,
+        "sent_training": 100 * sent,
+        "codec_seconds": 100 * codec_seconds,
+    }
     return [combine(job, [outcome(0, rate=1e6, dense=100 * ratio, coded=100 * bool(ratio), **changes)])]
 
 
@@ -396,6 +401,12 @@ def test_the_verdict_says_whether_a_codec_pays_off(cost: float, before: int | No
     made = make_row("allreduce(codec=int8)", run_result(1000, cost, seconds=seconds, ratio=10), without)
     assert words in made.verdict
     assert make_row("allreduce", run_result(9000, 0.0)).verdict == ""
+
+
+def test_a_codec_is_not_said_to_pay_off_within_the_spread_of_the_seeds() -> None:
+    coded = [run for seconds in (0.7, 0.8, 1.05) for run in run_result(1000, 0.003, seconds=seconds, ratio=10)]
+    plain = [run for seconds in (1.0, 1.1, 1.2) for run in run_result(9000, 0.0, seconds=seconds)]
+    assert "within the spread of the seeds" in make_row("allreduce(codec=int8)", coded, plain).verdict
 
 
 def test_a_strategy_is_compared_with_itself_without_its_codec() -> None:
