@@ -130,7 +130,8 @@ def host_setup(command: Callable[..., Any]) -> Callable[..., Any]:
     copy = click.option(
         "--copy",
         is_flag=True,
-        help="Copy the current directory to the hosts first, except for the files in .gitignore.",
+        help="Copy the current directory to the hosts first, except for the files in .gitignore. If a host lacks "
+        "those, a message shows how to send them.",
     )
     return python(folder(copy(command)))
 

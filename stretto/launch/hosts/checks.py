@@ -67,6 +67,7 @@ def check_hosts(
     if copier is not None:
         settled = for_all(lambda host: settle_folder(host, command, copies=True), hosts)
         for_all(lambda host: _copy(copier, host, job, command), settled)
+        copier.mention_ignored(settled, warn)
     with contextlib.ExitStack() as stack:
         checked = for_all(check, settled)
         if moved := [one.host for one, given in zip(checked, hosts, strict=True) if one.host.folder != given.folder]:

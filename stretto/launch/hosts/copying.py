@@ -20,6 +20,7 @@ from typing import Final
 from stretto.errors import UsageError
 from stretto.launch.hosts import ssh
 from stretto.launch.hosts.folders import settle_folder
+from stretto.launch.hosts.ignored_data import describe_lacking, find_ignored
 from stretto.launch.hosts.run import Host
 from stretto.launch.hosts.ssh import HostError
 
@@ -46,6 +47,8 @@ class Copier:
         _check_this_machine()
         saved = Path(os.path.relpath(checkpoint)) if checkpoint and "://" not in checkpoint else _HERE
         self._command = command
+        self._saved = saved
+        self._wanted = wanted
         self._paths = [path for path in _list_project(saved) if _REPLACED not in path.parts and wanted(path)]
         self._locks = dict[bytes, threading.Lock]()
 
@@ -59,6 +62,12 @@ class Copier:
         with self._locks.setdefault(inode, threading.Lock()):  # (hosts that share the folder take turns)
             for (root, is_small), paths in _group(self._paths, links).items():
                 self._send(host, root, paths, f"{folder / root}/", by_content=is_small)
+
+    def mention_ignored(self, hosts: Sequence[Host], warn: Callable[[str], None]) -> None:
+        """Say which hosts lack ignored files that may be data, and how to send them."""
+        ignored = find_ignored(self._paths, lambda path: path != self._saved and self._wanted(path))
+        if ignored and (text := describe_lacking(ignored, hosts, self._command)):
+            warn(text)
 
     def _look_at(self, host: Host) -> tuple[Path, bytes, set[Path]]:
         """Create the folder on a host. Return its path, its inode, and which of our subfolders are links there."""

@@ -51,6 +51,35 @@ def files_in(folder):
     return {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
 
 
+def advice_after_copy(target, checkpoint=None):
+    copy(target, checkpoint=checkpoint)
+    said = []
+    Copier("sh ../shell", checkpoint).mention_ignored(launcher.parse_hosts("a", (), [str(target)]), said.append)
+    return said
+
+
+@pytest.mark.usefixtures("_any_project")
+def test_ignored_data_are_named_with_a_command_that_sends_them(tmp_path):
+    data = {"data/a/1.png", "my $(set)/x", "-e.npy", *(f"tables/{i}.csv" for i in range(5))}
+    write(Path(), dict.fromkeys({*data, "train.py", "tables/README", "data/.gitkeep"}, ""))
+    write(tmp_path, {"disk/x": ""})
+    Path("linked").symlink_to(tmp_path / "disk")
+    Path(".gitignore").write_text("*.png\nmy*\n*.npy\n*.csv\nlinked\n")
+    (message,) = advice_after_copy(target := tmp_path / "new folder")
+    sentence, command = message.splitlines()
+    assert "will not find ./-e.npy, ./data, ./linked, './my $(set)', ./tables/*.csv on a" in sentence
+    subprocess.run(command, shell=True, check=True)
+    assert {*data, "linked/x"} <= files_in(target) and not advice_after_copy(target)
+
+
+@pytest.mark.usefixtures("_any_project")
+def test_secrets_environments_and_checkpoints_are_not_taken_for_data(tmp_path):
+    ignored = (".env", "api.key", "venv/pyvenv.cfg", "lib/__pycache__/x.pyc", "saved/1/x", "wandb/x")
+    write(Path(), dict.fromkeys((*ignored, "lib/x.py"), "") | {".gitignore": "\n".join(ignored)})
+    Path("empty").mkdir()
+    assert not advice_after_copy(tmp_path / "host", checkpoint="saved/1")
+
+
 @pytest.mark.usefixtures("_any_project")
 def test_a_copy_has_neither_ignored_files_nor_checkpoints(tmp_path):
     wanted = {".gitignore": "data/\n*.log\n", "a b/train.py": "", "runs/10": "", "#ü\nx": ""}
