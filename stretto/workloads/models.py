@@ -106,6 +106,7 @@ class MatrixFactorization(nn.Module):
         mean: initial value of the global mean.
         scale: the lowest and the highest rating. Outside of training, the model predicts none beyond them.
         sparse: use sparse gradients for the embeddings.
+        penalty: see :data:`PENALTY`.
 
     >>> model = MatrixFactorization(users=5, items=3, rank=2, sparse=True)
     >>> model(torch.tensor([[4, 0], [4, 2]])).sum().backward()
@@ -114,10 +115,19 @@ class MatrixFactorization(nn.Module):
     """
 
     def __init__(
-        self, users: int, items: int, rank: int, mean: float = 0.0, *, scale: Sequence[float] = (), sparse: bool = False
+        self,
+        users: int,
+        items: int,
+        rank: int,
+        mean: float = 0.0,
+        *,
+        scale: Sequence[float] = (),
+        sparse: bool = False,
+        penalty: float = PENALTY,
     ) -> None:
         super().__init__()
         self.scale = tuple(scale)
+        self.penalty = penalty
         self.mean = nn.Parameter(torch.tensor([mean]))
         self.users = nn.Embedding(users, 1 + rank, sparse=sparse)
         self.items = nn.Embedding(items, 1 + rank, sparse=sparse)
@@ -129,15 +139,15 @@ class MatrixFactorization(nn.Module):
         users, items = self.users(pairs[:, 0]), self.items(pairs[:, 1])
         for rows in (users, items):
             if rows.requires_grad:
-                rows.register_hook(partial(_add_penalty, rows.detach()))
+                rows.register_hook(partial(_add_penalty, rows.detach(), self.penalty))
         fit = (users[:, 1:] * items[:, 1:]).sum(1)
         rating: Tensor = self.mean + users[:, 0] + items[:, 0] + fit
         return rating.clamp(*self.scale) if self.scale and not self.training else rating
 
 
-def _add_penalty(rows: Tensor, gradient: Tensor) -> Tensor:
+def _add_penalty(rows: Tensor, penalty: float, gradient: Tensor) -> Tensor:
     """Returns the gradient with that of the penalty, as a mean over the batch."""
-    return gradient.add(rows, alpha=2 * PENALTY / len(rows))
+    return gradient.add(rows, alpha=2 * penalty / len(rows))
 
 
 def mlp(side: int, classes: int = 10, width: int = 128, depth: int = 2) -> nn.Sequential:

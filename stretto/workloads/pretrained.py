@@ -15,7 +15,7 @@ SETTINGS: Final[dict[str, Any]] = {
     "optimizer_class": AdamW,
     "lr": 5e-5,
     "epochs": 3,
-    "fewest_steps": 0,
+    "fewest_steps": 100,
     "decays": True,
     "greatest_norm": 1.0,
 }

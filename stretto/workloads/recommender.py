@@ -28,7 +28,7 @@ from stretto.core.logging import logger
 from stretto.errors import DataError
 from stretto.workloads import baselines
 from stretto.workloads.base import Data, Examples, Row, Workload
-from stretto.workloads.models import MatrixFactorization
+from stretto.workloads.models import PENALTY, MatrixFactorization
 from stretto.workloads.predictions import beside_rows, outputs
 from stretto.workloads.readers import ratings as reader
 from stretto.workloads.readers.choices import CHOSEN, NONE, Choices
@@ -52,6 +52,9 @@ SPLIT_SEED = 2009
 
 _MEAN, _BIAS, _FIT = 3.5, 0.4, 0.7
 """The mean rating, and the standard deviations of the biases and of the products of the factors."""
+_PENALTY_OF_A_ROW: Final = 3.0
+"""In a small table, the penalties of all ratings of an average user or item together. Of 1 to 6, this suited generated
+tables with 4 to 36 such ratings best."""
 
 
 def find(directory: Path | None) -> Path | None:
@@ -80,7 +83,16 @@ def load(directory: Path | None = None, choices: Choices = NONE) -> Data:
     data = split(found)
     if not found.tested:
         logger.info("%s: a random tenth of the ratings (%d) is for testing", path, len(data.test[1]))
-    return data
+    return _with_penalty(data, choices)
+
+
+def _with_penalty(data: Data, choices: Choices) -> Data:
+    """Gives a small table a penalty by how few ratings its rows have. Else its many epochs would learn their noise."""
+    count, rows = len(data.train[1]), data.model_arguments["users"] + data.model_arguments["items"]
+    is_small = WORKLOAD.epochs_for(count) > WORKLOAD.epochs
+    fitting = max(PENALTY, _PENALTY_OF_A_ROW * rows / (2 * count)) if is_small else PENALTY
+    penalty = {"penalty": choices.trained.get("penalty", PENALTY) if choices.trained else fitting}
+    return replace(data, model_arguments={**data.model_arguments, **penalty}, metadata={**data.metadata, **penalty})
 
 
 def make_synthetic(
@@ -181,6 +193,7 @@ WORKLOAD: Final = Workload(
     lr=0.3,
     batch_size=4096,
     epochs=6,
+    fewest_steps=100,
     examples=Examples("new.csv", "own.csv", "a table with the columns user, item and rating, or a file of MovieLens"),
     predict=predict,
     optimizer_class=Adagrad,
@@ -189,6 +202,6 @@ WORKLOAD: Final = Workload(
     reports_rmse=True,
     can_generate=True,
     supports_sparse=True,
-    former={"lr": 0.1, "batch_size": 512, "decays": False},
+    former={"lr": 0.1, "batch_size": 512, "decays": False, "fewest_steps": 0},
     roles=(reader.USER.name, reader.ITEM.name, reader.RATING.name, TRAIN, TEST),
 )
