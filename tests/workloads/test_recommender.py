@@ -98,6 +98,7 @@ def test_the_file_is_found_in_the_directory_or_its_subfolder(tmp_path: Path, ins
         "items": 3,
         "mean": pytest.approx(float(data.train[1].mean())),
         "scale": [1, 3],
+        "penalty": pytest.approx(3 * 5 / (2 * 27)),
     }
 
 
