@@ -267,6 +267,7 @@ class AutoStrategy:
             "decide",
             **asdict(decision),
             waiting=metrics.waiting_share,
+            rate=metrics.lowest_rate,
             speed=metrics.speed,
             slow=metrics.describe_bottleneck(),
             took=seconds,

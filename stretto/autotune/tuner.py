@@ -325,8 +325,8 @@ class Tuner:
         """Returns the reason of a decision as a sentence for the user."""
         slow = metrics.describe_bottleneck()
         reasons = [f"agents waited {metrics.waiting_share:.0%} of the time"] + ([slow] if slow else [])
-        if rates := [link.rate for row in metrics.agents for link in row.links if link.rate]:
-            reasons.append(f"lowest rate {8e-6 * min(rates):,.1f} Mbit/s")
+        if metrics.lowest_rate:
+            reasons.append(f"lowest rate {8e-6 * metrics.lowest_rate:,.1f} Mbit/s")
         if self._loss_rose:
             reasons.append("the loss has risen")
         if chosen == current:

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import html
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import groupby
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 COLOURS: Final = ("#4f7fe0", "#e8a02f", "#dc5a55", "#52a8a0", "#5aa64b", "#d873b0", "#9a6bd8", "#8a8f98")
 _LEFT, _TOP, _BOTTOM, _HEAD, _MARGIN = 56, 8, 32, 28, 12
 _MOST_TICKS: Final = 6
+_Range: TypeAlias = tuple[float, float]
+_Place: TypeAlias = Callable[[float], float]
 
 
 class Line(NamedTuple):
@@ -83,17 +85,21 @@ def _even_ticks(low: float, high: float, unit: float) -> list[float]:
 
 @dataclass(frozen=True, slots=True)
 class Chart:
-    """Lines with common axes. ``title`` is what a screen reader says, and the heading in a :func:`picture`."""
+    """Lines with common axes. ``title`` is what a screen reader says, and the heading in a :func:`picture`.
+
+    Attributes:
+        shaded: ranges of x that have a gray background.
+    """
 
     title: str
     lines: Sequence[Line]
     x: Axis = Axis()
     y: Axis = Axis()
+    shaded: Sequence[_Range] = ()
 
     def svg(self, width: int, height: int) -> str:
         """Return an SVG element for a page with the common style sheet."""
-        content = "".join(self.draw(width, height))
-        return f'<svg viewBox="0 0 {width} {height}" role="img" aria-label="{html.escape(self.title)}">{content}</svg>'
+        return _svg(self.title, width, height, self.draw(width, height))
 
     def draw(self, width: int, height: int) -> Iterator[str]:
         """Yield the elements of the chart."""
@@ -112,10 +118,8 @@ class Chart:
         for value in y_ticks:
             yield f'<path d="M{_LEFT} {y_of(value):.1f}H{width}" stroke="#8a8f98" stroke-opacity=".3"/>'
             yield _text(_LEFT - 6, y_of(value) + 4, "end", self.y.label(value))
-        for value in x_ticks:
-            anchor = "end" if x_of(value) > width - 4 * len(self.x.label(value)) else "middle"
-            yield f'<path d="M{x_of(value):.1f} {height - _BOTTOM}v6" stroke="#8a8f98"/>'
-            yield _text(x_of(value), height - 8, anchor, self.x.label(value))
+        yield from _shades(self.shaded, x_of, height)
+        yield from _x_labels(self.x, x_ticks, x_of, width, height)
         for line in self.lines:
             style = (
                 f'fill="none" stroke="{line.colour}" stroke-width="1.8"' + ' stroke-dasharray="5 4"' * line.is_dashed
@@ -127,6 +131,51 @@ class Chart:
 
     def _shows(self, point: tuple[float, float]) -> bool:
         return self.x.shows(point[0]) and self.y.shows(point[1])
+
+
+@dataclass(frozen=True, slots=True)
+class Lanes:
+    """Rows of bars, each with its name above it. With the same ``x``, they line up with a :class:`Chart`."""
+
+    title: str
+    bars: Mapping[str, Sequence[_Range]]
+    x: Axis = Axis()
+    shaded: Sequence[_Range] = ()
+
+    def svg(self, width: int, row_height: int) -> str:
+        """Return an SVG element for a page with the common style sheet."""
+        height = row_height * len(self.bars) + _BOTTOM
+        across, ticks = self.x.fit(x for ranges in self.bars.values() for ends in ranges for x in ends)
+
+        def x_of(value: float) -> float:
+            return _LEFT + (width - _LEFT) * across(value)
+
+        parts = [*_shades(self.shaded, x_of, height), *_x_labels(self.x, ticks, x_of, width, height)]
+        for row, (name, ranges) in enumerate(self.bars.items()):
+            top = row * row_height
+            parts.append(_text(_LEFT, top + 14, "start", name))
+            parts += (_box(ends, x_of, top + 19, row_height - 23, f'fill="{COLOURS[0]}"') for ends in ranges)
+        return _svg(self.title, width, height, parts)
+
+
+def _svg(title: str, width: int, height: int, parts: Iterable[str]) -> str:
+    return f'<svg viewBox="0 0 {width} {height}" role="img" aria-label="{html.escape(title)}">{"".join(parts)}</svg>'
+
+
+def _x_labels(axis: Axis, ticks: Iterable[float], x_of: _Place, width: int, height: int) -> Iterator[str]:
+    for value in ticks:
+        anchor = "end" if x_of(value) > width - 4 * len(axis.label(value)) else "middle"
+        yield f'<path d="M{x_of(value):.1f} {height - _BOTTOM}v6" stroke="#8a8f98"/>'
+        yield _text(x_of(value), height - 8, anchor, axis.label(value))
+
+
+def _shades(ranges: Iterable[_Range], x_of: _Place, height: int) -> Iterator[str]:
+    return (_box(ends, x_of, 0, height - _BOTTOM, 'fill="#8a8f98" fill-opacity=".16"') for ends in ranges)
+
+
+def _box(ends: _Range, x_of: _Place, top: float, height: float, style: str) -> str:
+    left, right = map(x_of, ends)
+    return f'<rect x="{left:.1f}" y="{top}" width="{max(1.0, right - left):.1f}" height="{height}" {style}/>'
 
 
 def picture(

@@ -96,8 +96,12 @@ class Switch(Event, frozen=True, kw_only=True, tag="switch"):
 
 
 class Decide(Event, frozen=True, kw_only=True, tag="decide"):
+    """A review, with the share of ``waiting`` since the last one, and the lowest ``rate`` of a link in bytes/s."""
+
     step: _Count
     why: _Text
+    waiting: _Number | None = None
+    rate: _Number | None = None
 
 
 class View(Event, frozen=True, kw_only=True, tag="view"):

@@ -221,6 +221,11 @@ class ClusterMetrics:
         return int(min((agent.review_batch for agent in self.agents if agent.review_batch), default=0))
 
     @property
+    def lowest_rate(self) -> float:
+        """Bytes per second of the slowest link whose rate is known; 0 if there is none."""
+        return min((link.rate for agent in self.agents for link in agent.links if link.rate), default=0.0)
+
+    @property
     def waiting_share(self) -> float:
         """The share of the time in which agents waited for each other."""
         return sum(agent.waiting for agent in self.agents) / max(sum(agent.seconds for agent in self.agents), 1e-9)
