@@ -35,9 +35,14 @@ def main() -> None:
             optimizer.zero_grad()
 
     model = classifier()
-    model.load_state_dict(simulate(train, clients=CLIENTS, strategy="fedavg(clients=10)", rounds=30).weights)
+    result = simulate(train, clients=CLIENTS, strategy="fedavg(clients=10)", rounds=30)
+    model.load_state_dict(result.weights)
     x, y = data.test
     print(f"accuracy {(model(x).argmax(1) == y).float().mean():.3f}")
+    up = sum(one.bytes_up for one in result.history)
+    down = sum(one.bytes_down for one in result.history)
+    print(f"gain: all {len(images):,} images stayed with their {CLIENTS} clients")
+    print(f"cost: in {len(result.history)} rounds, they sent {up / 1e6:.1f} MB of updates and got {down / 1e6:.1f} MB")
 
 
 if __name__ == "__main__":

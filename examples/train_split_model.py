@@ -39,6 +39,8 @@ def main() -> None:
         accuracy = (model(x.flatten(1)).argmax(1) == y).float().mean()
     if agent.team is None or agent.team.leads:
         print(f"agent {agent.rank} of {agent.size}: accuracy {accuracy:.3f}")
+        print("gain: each process needs memory for only its part of the model")
+        print("cost: each step waits for exchanges between these processes")
 
 
 if __name__ == "__main__":

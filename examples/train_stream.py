@@ -85,6 +85,9 @@ def main() -> None:
         if agent.rank == 0 and agent.steps % 100 == 0:
             print(f"step {agent.steps:,}: accuracy {stream.accuracy:.3f} on the last messages", flush=True)
     print(f"agent {agent.rank} of {agent.size}: {stream.proof()}; {stream.counts}")
+    if agent.rank == 0 and agent.size > 1:
+        print(f"gain: {agent.size} agents shared the messages, and learned from them without storing a dataset")
+        print(f"cost: they averaged their gradients in each step, and this one waited {agent.report().waiting:.1f} s")
 
 
 if __name__ == "__main__":
