@@ -138,12 +138,13 @@ class Story:
 
     def _gains(self) -> str:
         own = self.chosen
-        others = ", and ".join(
-            f"{_relation(own.seconds, run.seconds)} by {self.name(run)} ({run.seconds:.0f} s, {run.accuracy:.1%})"
-            for run in self.fixed
+        steps = " and ".join(f"{self.slow_steps(run):,.0f} by {self.name(run)}" for run in self.fixed)
+        ends = " and ".join(f"{_relation(own.seconds, run.seconds)} by {self.name(run)}" for run in self.fixed)
+        return (
+            f"On the slow link they made {self.slow_steps(own):,.0f} steps, against {steps}; they ended all "
+            f"{own.steps[-1][1]:,.0f} steps after {own.seconds:.0f} s, {ends}, with an accuracy of {own.accuracy:.1%} "
+            f"against {' and '.join(f'{run.accuracy:.1%}' for run in self.fixed)}."
         )
-        steps = own.steps[-1][1]
-        return f"They ended {steps:,.0f} steps after {own.seconds:.0f} s with {own.accuracy:.1%} accuracy: {others}."
 
 
 def _relation(seconds: float, other: float) -> str:

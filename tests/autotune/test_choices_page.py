@@ -51,9 +51,8 @@ def test_three_sentences_have_the_figures_of_the_runs(story: Story) -> None:
     assert "second 3 to 15, the link had 2 Mbit/s instead of 10 Gbit/s" in measured
     assert "waited up to 44% of the time, and a rate as low as 3.2 Mbit/s" in measured
     assert "every 32 steps) 2.0 s after the link had slowed down, and made 1 other change." in chosen
-    assert "12 s sooner than by keeping allreduce (36 s, 98.0%)" in gained
-    assert "about as soon as by keeping the first choice (25 s" in gained
-    assert [story.slow_steps(run) for run in story.runs] == [500, 6, 480]
+    assert "made 500 steps, against 6 by keeping allreduce and 480 by keeping the first choice" in gained
+    assert "24 s, 12 s sooner than by keeping allreduce and about as soon as by keeping the first choice" in gained
 
 
 def test_agents_that_did_nothing_and_lost_are_not_praised(story: Story) -> None:
@@ -86,4 +85,4 @@ def test_the_example_writes_its_page(tmp_path: Path) -> None:
     if "cannot emulate its link" in ended.stderr:
         pytest.skip("needs iproute2 and user namespaces")
     assert not ended.returncode, ended.stderr
-    assert "They ended 1,000 steps" in ended.stdout and "What that gained" in (tmp_path / "agents.html").read_text()
+    assert "they ended all 1,000 steps" in ended.stdout and "What that gained" in (tmp_path / "agents.html").read_text()
