@@ -1,6 +1,6 @@
 """Two agents with auto(bandit) train while their link slows down and recovers. A page shows what they chose and gained.
 
-    python examples/watch_agents_learn.py     writes agents.html, in about two minutes
+    python examples/watch_agents_learn.py     writes agents.html, in a few minutes
 
 For comparison, the same training also runs with two fixed strategies. The link is the loopback of a new network
 namespace. That needs no root, but iproute2 and user namespaces.

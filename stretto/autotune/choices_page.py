@@ -58,7 +58,7 @@ def _panels(story: Story) -> Iterator[str]:
     yield "<h2>2. What the agents measured</h2>"
     measured = [link._replace(is_dashed=True), Line("their estimate", _stairs(estimates, own.seconds))]
     yield chart(
-        "Its rate at each review. Only an exchange that fills the link shows it, so the estimate lags.", measured, rates
+        "Its rate at each review. Only an exchange that fills the link shows it, so it can be far off.", measured, rates
     )
     waiting = [Line(story.name(run), run.waiting, color) for run, color in zip(story.runs, COLOURS, strict=False)]
     yield chart("The share of the time that they waited instead of training.", waiting, percent)
