@@ -135,7 +135,6 @@ WORKLOAD: Final = Workload(
     batch_size=64,
     epochs=8,
     fewest_steps=300,
-    former={"fewest_steps": 0},
     examples=Examples("new/", "photos/", "a subfolder of images for each class, such as photos/cat and photos/dog"),
     predict=predict,
     can_generate=True,

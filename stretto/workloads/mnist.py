@@ -276,7 +276,6 @@ def _workload(source: Source, about: str) -> Workload:
         batch_size=128,
         epochs=2,
         fewest_steps=300,
-        former={"fewest_steps": 0},
         examples=Examples("new/", "own/", "IDX files, such as train-images-idx3-ubyte and train-labels-idx1-ubyte"),
         predict=predict,
     )

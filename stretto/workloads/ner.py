@@ -323,7 +323,6 @@ def _workload(name: str, about: str, source: Source) -> Workload:
         batch_size=16,
         epochs=12,
         fewest_steps=300,
-        former={"fewest_steps": 0},
         examples=Examples(
             "new.txt",
             "own.conll",

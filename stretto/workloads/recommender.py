@@ -202,6 +202,6 @@ WORKLOAD: Final = Workload(
     reports_rmse=True,
     can_generate=True,
     supports_sparse=True,
-    former={"lr": 0.1, "batch_size": 512, "decays": False, "fewest_steps": 0},
+    former={"lr": 0.1, "batch_size": 512, "decays": False},
     roles=(reader.USER.name, reader.ITEM.name, reader.RATING.name, TRAIN, TEST),
 )

@@ -27,6 +27,10 @@ STATE_KEY: Final = "_workload"
 """The key of the description in the state of a run. Checkpoints without it can be resumed, as it is private."""
 
 _METADATA: Final = "stretto.workload"
+_LATER_SETTINGS: Final = {"fewest_steps": 0}
+"""Settings that earlier versions lacked, with the values that give their behavior."""
+_UNDESCRIBED: Final = {"is_undescribed": True}
+"""The metadata of a run that has saved none. Empty ones would make it look like a new run to its workload."""
 
 
 class Description(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -138,13 +142,13 @@ def to_resume(workload: Workload, location: str) -> Description | None:
     if found is None:
         return None
     text = _find_description(found)
-    unnamed = Description(workload=workload.name, model="", arguments={}, metadata={})
+    unnamed = Description(workload=workload.name, model="", arguments={}, metadata=dict(_UNDESCRIBED))
     described = _parse(text, redact(location)) if text is not None else unnamed
     if described.workload != workload.name:
         raise DataError(
             f"the checkpoint is of a run of {described.workload}, not of {workload.name}; give another --checkpoint"
         )
-    return described if described.settings else msgspec.structs.replace(described, settings=dict(workload.former))
+    return msgspec.structs.replace(described, settings={**_LATER_SETTINGS, **(described.settings or workload.former)})
 
 
 def _find_description(checkpoint: Checkpoint) -> str | None:

@@ -136,7 +136,6 @@ WORKLOAD: Final = Workload(
     batch_size=64,
     epochs=2,
     fewest_steps=100,
-    former={"fewest_steps": 0},
     examples=Examples("begin.txt", "own.txt", "a text; the model learns to continue it"),
     predict=predict,
 )

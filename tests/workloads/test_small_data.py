@@ -6,13 +6,15 @@ import math
 import random
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 from support.jobs import SingleAgent
 
 from stretto import workloads
-from stretto.workloads import models, recommender
+from stretto.workloads import models, recommender, saved_model
 from stretto.workloads.readers.choices import Choices
+from stretto.workloads.saved_model import Description
 from stretto.workloads.train import train
 
 
@@ -31,7 +33,24 @@ def test_few_samples_get_enough_steps_and_many_keep_their_epochs(
 ) -> None:
     workload = workloads.get(name)
     assert workload.epochs_for(few) * math.ceil(few / workload.batch_size) >= steps
-    assert workload.epochs_for(published) == replace(workload, **workload.former).epochs_for(few) == workload.epochs
+    assert workload.epochs_for(published) == workload.epochs
+
+
+def to_resume(monkeypatch: pytest.MonkeyPatch, name: str, saved: Description | None) -> Any:
+    """Returns the description with which a checkpoint that has this one is resumed."""
+    monkeypatch.setattr(saved_model.CheckpointStorage, "search", lambda *_, **__: (object(), None))
+    monkeypatch.setattr(saved_model, "_find_description", lambda _: saved and saved.to_text())
+    return saved_model.to_resume(workloads.get(name), "saved")
+
+
+@pytest.mark.parametrize("name", ["images", "mnist", "ner", "shakespeare", "recommender", "text"])
+@pytest.mark.parametrize("settings", [{}, {"epochs": 6}], ids=["without settings", "with the first settings"])
+def test_a_run_from_before_the_fewest_steps_keeps_its_epochs(
+    monkeypatch: pytest.MonkeyPatch, name: str, settings: dict[str, int]
+) -> None:
+    saved = Description(workload=name, model="", arguments={}, metadata={}, settings=settings)
+    resumed = replace(workloads.get(name), **to_resume(monkeypatch, name, saved).settings)
+    assert resumed.epochs_for(50) == resumed.epochs
 
 
 def write_ratings(folder: Path, users: int, items: int, count: int) -> Path:
@@ -51,13 +70,17 @@ def test_a_small_table_of_ratings_is_learned_but_not_its_noise(
     assert outcome.rmse < most * recommender.load(path).baseline().value
 
 
-def test_a_run_on_a_small_table_is_resumed_with_its_own_penalty(tmp_path: Path) -> None:
+def test_a_run_on_a_small_table_is_resumed_with_its_own_penalty(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     path = write_ratings(tmp_path, 30, 50, 200)
     new = recommender.load(path)
     earlier = {name: value for name, value in new.metadata.items() if name != "penalty"}
     assert new.model_arguments["penalty"] > models.PENALTY
     assert recommender.load(path, Choices(trained=new.metadata)).model_arguments == new.model_arguments
     assert recommender.load(path, Choices(trained=earlier)).model_arguments["penalty"] == models.PENALTY
+    undescribed = to_resume(monkeypatch, "recommender", None).metadata
+    assert recommender.load(path, Choices(trained=undescribed)).model_arguments["penalty"] == models.PENALTY
 
 
 @pytest.mark.proof
