@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import fnmatch
+import math
 import os
 import re
 import shlex
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -25,6 +26,10 @@ _OF_ENVIRONMENTS: Final = ("pyvenv.cfg", "conda-meta")
 _MOST_NAMES: Final = 8
 _MOST_ALIKE: Final = 3
 """More files with one ending in one folder are named by a pattern."""
+_MOST_ASKED: Final = 100
+"""Of more such files, a host is asked only for this many. It could not look for a million in time."""
+_MOST_ARGUMENTS: Final = 1000
+"""The names of more files may be too long for the arguments of a program."""
 
 
 def find_ignored(copied: Sequence[Path], is_input: Callable[[Path], bool]) -> dict[Path, Path]:
@@ -83,7 +88,7 @@ def describe_lacking(ignored: Mapping[Path, Path], hosts: Sequence[Host], comman
     return (
         f"--copy leaves out what Git ignores, so the script will not find {', '.join(names[:_MOST_NAMES])}{others} on "
         f"{', '.join(host.name for host, _ in lacking)}. If it needs that, send it, and start the run again:"
-    ) + "".join(f"\n  {_rsync(_shell_words(paths), host, command)}" for host, paths in lacking)
+    ) + "".join(f"\n  {_rsync(paths, host, command)}" for host, paths in lacking)
 
 
 def _find_lacking(ignored: Mapping[Path, Path], host: Host, command: str) -> list[Path]:
@@ -91,32 +96,63 @@ def _find_lacking(ignored: Mapping[Path, Path], host: Host, command: str) -> lis
         f"cd {ssh.quote(host.folder)} || exit; "
         'while IFS= read -r name; do [ -e "./$name" ] || printf "\\0%s" "$name"; done'
     )
-    names = b"".join(os.fsencode(file) + b"\n" for file in ignored.values())
+    groups = _alike(ignored).values()
+    names = b"".join(os.fsencode(ignored[path]) + b"\n" for some in groups for path in _sample(some))
     absent = set(ssh.run_script(command, host.name, script, names).split(b"\0")[1:])
-    return [path for path, file in ignored.items() if os.fsencode(file) in absent]
+    lacking = list[Path]()
+    for some in groups:
+        found = [path for path in _sample(some) if os.fsencode(ignored[path]) in absent]
+        lacking += some if found and len(some) > _MOST_ASKED else found
+    return lacking
+
+
+def _sample(paths: Sequence[Path]) -> Sequence[Path]:
+    """Return evenly spaced paths. The last is among them, since an interrupted transfer lacks that one."""
+    return paths[:: -math.ceil(len(paths) / _MOST_ASKED)][::-1]
+
+
+def _alike(paths: Iterable[Path]) -> dict[tuple[Path, str], list[Path]]:
+    """Return the paths by their folders and endings."""
+    alike = defaultdict[tuple[Path, str], list[Path]](list)
+    for path in paths:
+        alike[path.parent, path.suffix].append(path)
+    return alike
+
+
+def _has_pattern(paths: Sequence[Path]) -> bool:
+    return len(paths) > _MOST_ALIKE and bool(paths[0].suffix)
 
 
 def _shell_words(paths: Sequence[Path]) -> list[str]:
     """Return the paths as words of a shell. They begin with ``./``, so rsync takes none for an option or a host."""
-    alike = defaultdict[tuple[Path, str], list[Path]](list)
-    for path in paths:
-        alike[path.parent, path.suffix].append(path)
     words = list[str]()
-    for (folder, suffix), some in alike.items():
-        if len(some) > _MOST_ALIKE and suffix:
+    for (folder, suffix), some in _alike(paths).items():
+        if _has_pattern(some):
             words.append(f"{shlex.quote(_from_here(folder))}/*{shlex.quote(suffix)}")
         else:
             words += [shlex.quote(_from_here(path)) for path in some]
     return words
 
 
+def _exclusions(paths: Sequence[Path]) -> list[str]:
+    """Return options of rsync against the secrets that the patterns of :func:`_shell_words` would match."""
+    patterns = [key for key, some in _alike(paths).items() if _has_pattern(some)]
+    matched = (x for folder, suffix in patterns for x in _entries(folder) if x.name.endswith(suffix))
+    secrets = (x for x in matched if _NO_DATA.match(x.name) and not x.name.startswith("."))
+    return ["--exclude=/" + re.sub(r"[*?[]", r"[\g<0>]", str(path)) for path in secrets]
+
+
 def _from_here(path: Path) -> str:
     return "/".join((".", *path.parts))
 
 
-def _rsync(words: Sequence[str], host: Host, command: str) -> str:
+def _rsync(paths: Sequence[Path], host: Host, command: str) -> str:
     """Return a command that keeps the paths, sends what links point to, and keeps the host's links to folders."""
     login, destination = ssh.login(command, host.name, ())
     shell = ["-e", shlex.join(login)] if login != ["ssh"] else []
-    target = f"{destination}:{host.folder.removeprefix('~/')}/"
-    return " ".join([shlex.join(["rsync", "-rtsRLK", *shell]), *words, shlex.quote(target)])
+    rsync = shlex.join(["rsync", "-rtsRLK", *shell, *_exclusions(paths)])
+    words = " ".join(_shell_words(paths))
+    target = shlex.quote(f"{destination}:{host.folder.removeprefix('~/')}/")
+    if len(paths) > _MOST_ARGUMENTS:  # (printf is a part of the shell)
+        return f"printf '%s\\0' {words} | {rsync} --from0 --files-from=- . {target}"
+    return f"{rsync} {words} {target}"

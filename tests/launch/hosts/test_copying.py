@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from stretto.errors import UsageError
-from stretto.launch.hosts import launcher, remote
+from stretto.launch.hosts import ignored_data, launcher, remote
 from stretto.launch.hosts.copying import Copier
 from stretto.launch.hosts.ssh import HostError
 
@@ -70,6 +70,24 @@ def test_ignored_data_are_named_with_a_command_that_sends_them(tmp_path):
     assert "will not find ./-e.npy, ./data, ./linked, './my $(set)', ./tables/*.csv on a" in sentence
     subprocess.run(command, shell=True, check=True)
     assert {*data, "linked/x"} <= files_in(target) and not advice_after_copy(target)
+
+
+@pytest.mark.usefixtures("_any_project")
+@pytest.mark.parametrize("many", [False, True], ids=["as arguments", "as a list"])
+def test_a_pattern_sends_all_its_files_but_no_secret(tmp_path, monkeypatch, many):
+    if many:
+        monkeypatch.setattr(ignored_data, "_MOST_ASKED", 2)
+        monkeypatch.setattr(ignored_data, "_MOST_ARGUMENTS", 5)
+    data = {"set/a/x.json", *(f"{folder}{i}.json" for folder in ("", "my tables/") for i in range(6))}
+    secrets = {"credentials.json", "my tables/secret[1].json"}
+    write(Path(), dict.fromkeys({*data, *secrets, "my tables/README"}, "") | {".gitignore": "*.json"})
+    (message,) = advice_after_copy(target := tmp_path / "host")
+    _, command = message.splitlines()
+    assert ("--files-from" in command) == many
+    subprocess.run(command, shell=True, check=True)
+    assert {name for name in files_in(target) if name.endswith(".json")} == data
+    (target / "5.json").unlink()
+    assert advice_after_copy(target)
 
 
 @pytest.mark.usefixtures("_any_project")
