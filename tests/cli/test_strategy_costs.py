@@ -42,6 +42,20 @@ def test_every_strategy_names_its_gain_and_its_cost() -> None:
         assert "  gain: " in (text := described(name)) and "  cost: " in text
 
 
+@pytest.mark.parametrize(
+    ("strategy", "true", "false"),
+    [
+        ("bsp(pull=int8)", "pulls weights, compressed with int8", "equals that of one process"),
+        ("bsp(codec=int8)", "compressed with int8, and pulls weights", "weights, compressed"),
+        ("hierarchical_local_sgd", "every 4 steps, and all agents every 64 steps", "a few peers"),
+        ("decoupled_diloco", "a center that all agents share", "a few peers"),
+        ("async_easgd", "applied 10 steps late", "only some of the others"),
+    ],
+)
+def test_a_strategy_is_described_by_what_it_does(strategy: str, true: str, false: str) -> None:
+    assert true in (text := described(strategy)) and false not in text
+
+
 def test_auto_names_the_strategy_that_it_ended_with() -> None:
     text = described("auto(bandit)", last_strategy="local_sgd(8)")
     assert "ended with local_sgd(8)" in text and "every 8 steps" in text
