@@ -66,8 +66,11 @@ def _lines(heading: str, rows: Iterable[_Row]) -> str:
 
 def _traffic(sent: float, by_allreduce: float, servers: int = 0) -> Iterator[_Row]:
     if servers:
-        yield "traffic", f"each agent sent {amount(sent)}; uncompressed all-reduce sends {amount(by_allreduce)}"
-        yield "", "not counted: what dedicated servers sent, or read from shared memory"
+        yield (
+            "traffic",
+            f"each agent sent {amount(sent)} on average; uncompressed all-reduce sends {amount(by_allreduce)}",
+        )
+        yield "", "not counted: what dedicated servers sent"
     elif sent and by_allreduce:
         relation = _relation(sent / by_allreduce)
         yield "traffic", f"each agent sent {amount(sent)}, {relation} uncompressed all-reduce ({amount(by_allreduce)})"

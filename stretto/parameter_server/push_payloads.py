@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import torch
 from torch import Tensor
 
 from stretto.codecs.identity import Identity
@@ -12,6 +13,16 @@ from stretto.parameter_server.partitioning import Partition
 from stretto.parameter_server.push_codec import PushCodec
 from stretto.parameter_server.received_values import BufferLookup
 from stretto.strategies.server_options import ServerOptions
+
+
+def has_references(partition: Partition, body: Payload) -> bool:
+    """Return whether the int64 tensors of a request refer to shared memory. The last one is for the new values."""
+    return not partition.width and bool(body) and body[-1].dtype == torch.int64
+
+
+def referenced_bytes(partition: Partition, body: Payload) -> int:
+    """Return the size of the gradient that a request passes through shared memory; 0 if it passes none."""
+    return partition.nbytes * sum(x.dtype == torch.int64 for x in body[:-1]) if has_references(partition, body) else 0
 
 
 class PushPayloads:

@@ -41,6 +41,7 @@ from stretto.parameter_server.messages import (
     read_request,
 )
 from stretto.parameter_server.partition import PartitionState, encode_step
+from stretto.parameter_server.push_payloads import has_references, referenced_bytes
 
 Send = Callable[[int, Payload, int], None]
 """Sends a payload to a rank, which may be this process, with a tag."""
@@ -60,7 +61,7 @@ class Replica:
         idle: returns whether everything that was sent has left.
         borrow: returns the tensor in shared memory that a message refers to.
         forwards_mean: with staleness 0: send the next replica the mean of all pushes instead of each push.
-        count_shared: gets the bytes that pass between this process and another agent through shared memory.
+        count_shared: gets the bytes that this process passes to another one through shared memory.
     """
 
     def __init__(
@@ -80,7 +81,6 @@ class Replica:
     ) -> None:
         self.state, self._forwards_mean = state, forwards_mean
         position = list(chain).index(rank)
-        self._is_first = position == 0
         self._count_shared = count_shared
         self._next = chain[position + 1] if position + 1 < len(chain) else None
         self._ranks = {uid: other for other, uid in enumerate(uids)}
@@ -108,6 +108,8 @@ class Replica:
         if self._next is not None:
             for forwarded, forwarded_body in self._messages_to_next(request, body, version):
                 self._send(self._next, (forwarded.encode_header(), *forwarded_body), REQUEST)
+                if shared := referenced_bytes(self.state.partition, forwarded_body):
+                    self._count_shared(shared)
             return
         for reply in replies:
             if reply.answer is None:
@@ -134,14 +136,11 @@ class Replica:
 
         The last reference says where the agent wants the new values.
         """
-        if self.state.partition.width or not body or body[-1].dtype != torch.int64:
+        if not has_references(self.state.partition, body):
             return body
         dtype = self._tensor_info.dtype
         self._destinations[request.uid] = self._borrow(body[-1], dtype)
-        tensors = tuple(self._borrow(x, dtype) if x.dtype == torch.int64 else x for x in body[:-1])
-        if not (self._is_first and self._ranks.get(request.uid) == self._rank):
-            self._count_shared(sum(x.nbytes for x, sent in zip(tensors, body, strict=False) if x is not sent))
-        return tensors
+        return tuple(self._borrow(x, dtype) if x.dtype == torch.int64 else x for x in body[:-1])
 
     def _protect_values_in_transit(self) -> None:
         """Continue in other memory if the values are still being sent, so that they do not change on the way."""

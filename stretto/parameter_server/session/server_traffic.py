@@ -28,6 +28,7 @@ from stretto.parameter_server.messages import ALL_VALUES, ANSWER, PAUSE, REQUEST
 from stretto.parameter_server.model import DEFAULT_FACTORIES, AgentBuffers, Factories, ServerModel
 from stretto.parameter_server.placement import ModelSpec, Placement, Report, place_partitions
 from stretto.parameter_server.push_codec import PushCodec
+from stretto.parameter_server.push_payloads import referenced_bytes
 from stretto.parameter_server.recovery import Recovery, describe_loss
 from stretto.parameter_server.session.partition_host import PartitionHost, receive
 
@@ -367,7 +368,7 @@ class ServerTraffic:
 
         Requests that only read go to the last replica.
         """
-        assert self._placement is not None
+        assert self._placement is not None and self._model is not None
         chain = self._placement.chains[number]
         if not chain and request.kind == PAUSE:
             return  # no server is left that would wait for this agent
@@ -379,6 +380,8 @@ class ServerTraffic:
         server = chain[0 if request.changes_state else -1]
         if server != self._rank:
             self._link(number).send(server, (request.encode_header(), *body), REQUEST)
+            if shared := referenced_bytes(self._model.partitions[number], body):
+                self._context.count_shared(shared)
         else:
             self._host.receive(number, request, body)
         for peer in self._departed:
