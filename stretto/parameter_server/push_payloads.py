@@ -48,9 +48,11 @@ class PushPayloads:
         if partition.width:
             return gradient
         number = partition.number
-        reference = None if self._codec.modifies(number) else self._reference(number, 0, gradient[0])
+        destination = self.values_reference(partition)
+        can_refer = bool(destination) and not self._codec.modifies(number)  # see has_references()
+        reference = self._reference(number, 0, gradient[0]) if can_refer else None
         body = self._codec.encode(number, gradient[0]) if reference is None else (reference,)
-        return (*body, *self.values_reference(partition))
+        return (*body, *destination)
 
     def values_reference(self, partition: Partition) -> Payload:
         """Return a reference to this agent's values, where the server may write the new ones; empty if it cannot."""

@@ -35,3 +35,13 @@ def test_pushes_to_a_dedicated_server_count_for_the_agent_that_makes_them(tmp_pa
     run = json.loads((tmp_path / "run.json").read_text())
     gradients = run["sent_by_allreduce"][0]  # (in a ring of two, each agent sends as much as it has)
     assert min(run["sent_training"]) == pytest.approx(gradients, rel=0.05)
+
+
+@pytest.mark.slow
+@pytest.mark.network
+@pytest.mark.usefixtures("forked_agents")
+def test_gradients_arrive_in_shared_memory_if_pulls_are_compressed(tmp_path: Path) -> None:
+    options = ["--model=mlp", "--agents=2", "--epochs=1", "--strategy=bsp(pull=int8)", "--link=shm"]
+    with pytest.raises(SystemExit):
+        main(["train", "digits", *options, f"--json={tmp_path / 'run.json'}"])
+    assert json.loads((tmp_path / "run.json").read_text())["accuracy"] > 0.7
