@@ -32,8 +32,6 @@ from stretto.monitoring.comparison_page import ComparedRun, comparison_page
 from stretto.workloads.result import Job, Result
 
 NOT_COUNTED: Final = "-"
-_NOISE: Final = 0.1
-"""Step times that differ by less than this part are taken to be equal."""
 _LEGEND: Final = (
     "Medians over the seeds, with their range. kB per step: what each agent sends. ratio: that of the codec.\n"
     "times ideal: the time, over that of the same run without any waiting."
@@ -120,7 +118,7 @@ def codec_verdict(results: Sequence[Result], ratio: float, uncompressed: Sequenc
 
     The codec pays off if the bytes that it saves would take longer to send than the codec takes to compute. The bytes
     without the codec are those of the ``uncompressed`` runs; without such runs they follow from the compression
-    ``ratio``. With such runs the text also has the measured step times, and says so if they contradict the estimate.
+    ``ratio``. That is an estimate, unless the step times of such runs confirm it over enough seeds.
     """
     cost, rate = statistics.median(_codec_seconds_per_step(results)), statistics.median(r.rate for r in results)
     sent = statistics.median(_sent_per_step(results))
@@ -129,23 +127,24 @@ def codec_verdict(results: Sequence[Result], ratio: float, uncompressed: Sequenc
     saves = f"saves {_duration(saved)}" if saved > 0 else "saves nothing"
     estimate = f"the codec takes {_duration(cost)} per step and {saves} at {_rate(rate)}"
     pays = saved > cost
-    conclusion = "it pays off" if pays else "slower than no compression"
+    expected = f"{estimate}: it should {'' if pays else 'not '}pay off"
     if not uncompressed:
-        return f"{estimate}: {conclusion}"
+        return f"{expected} (not measured against the same strategy without the codec)"
     step, plain_step = _seconds_per_step(results), _seconds_per_step(uncompressed)
     measured = f"measured: {_duration(step)} per step, {_duration(plain_step)} without the codec"
-    expected = f"{estimate}: it should {'' if pays else 'not '}pay off, but the step times"
+    if min(len(results), len(uncompressed)) < FEWEST_SEEDS:
+        return f"{expected}, but fewer than {FEWEST_SEEDS} seeds cannot confirm this ({measured})"
     if _is_within_spread(results, uncompressed):
-        return f"{expected} are within the spread of the seeds ({measured})"
-    if step > (1 + _NOISE) * plain_step if pays else step < (1 - _NOISE) * plain_step:
-        return f"{expected} contradict this ({measured})"
-    return f"{estimate}: {conclusion} ({measured})"
+        return f"{expected}, but the step times are within the spread of the seeds ({measured})"
+    if (step < plain_step) != pays:
+        return f"{expected}, but the step times contradict this ({measured})"
+    return f"{estimate}: {'it pays off' if pays else 'slower than no compression'} ({measured})"
 
 
 def _is_within_spread(results: Sequence[Result], others: Sequence[Result]) -> bool:
     """Returns whether the step times of two strategies overlap over several seeds."""
     ours, theirs = (Spread.of([r.seconds / r.allreduce_steps for r in runs]) for runs in (results, others))
-    return len(results) > 1 and ours.overlaps(theirs)
+    return ours.overlaps(theirs)
 
 
 def _sent_per_step(results: Sequence[Result]) -> list[float]:

@@ -382,25 +382,30 @@ def run_result(sent: int, codec_seconds: float, *, seconds: float = 1.0, ratio: 
             0.8,
             "saves 8 ms at 8 Mbit/s: it should not pay off, but the step times contradict this (",
         ),
-        (0.009, 9000, 0.95, "saves 8 ms at 8 Mbit/s: slower than no compression (measured: 9.5 ms per step, 10 ms"),
         (0.003, 0, 1.1, "saves nothing at 8 Mbit/s: slower than no compression"),
-        (0.003, None, 1.1, "takes 3 ms per step and saves 9 ms at 8 Mbit/s: it pays off"),
+        (0.003, None, 1.1, "takes 3 ms per step and saves 9 ms at 8 Mbit/s: it should pay off (not measured"),
     ],
     ids=[
         "it pays off",
         "it does not pay off",
         "measured slower than estimated",
         "measured faster than estimated",
-        "difference within the noise",
         "no traffic without the codec",
         "no runs without the codec",
     ],
 )
 def test_the_verdict_says_whether_a_codec_pays_off(cost: float, before: int | None, seconds: float, words: str) -> None:
-    without = [] if before is None else run_result(before, 0.0)
-    made = make_row("allreduce(codec=int8)", run_result(1000, cost, seconds=seconds, ratio=10), without)
+    without = [] if before is None else 3 * run_result(before, 0.0)
+    made = make_row("allreduce(codec=int8)", 3 * run_result(1000, cost, seconds=seconds, ratio=10), without)
     assert words in made.verdict
     assert make_row("allreduce", run_result(9000, 0.0)).verdict == ""
+
+
+@pytest.mark.parametrize("seeds", [1, 2])
+def test_the_verdict_of_few_seeds_is_only_an_estimate(seeds: int) -> None:
+    coded, plain = run_result(1000, 0.003, seconds=0.5, ratio=10), run_result(9000, 0.0)
+    verdict = make_row("allreduce(codec=int8)", seeds * coded, seeds * plain).verdict
+    assert "it should pay off, but fewer than 3 seeds cannot confirm this" in verdict
 
 
 def test_a_codec_is_not_said_to_pay_off_within_the_spread_of_the_seeds() -> None:
