@@ -223,6 +223,19 @@ def conclusions(rows: Sequence[Row], seeds: int, job: Job) -> list[str]:
     return found
 
 
+def _about_target(rows: Sequence[Row], job: Job) -> list[str]:
+    """Names the target, if there is one, and the strategies that reached and missed it."""
+    if job.target is None or not rows:
+        return []
+    sentences = [f"Target: an accuracy of {_output.percent(job.target)}."]
+    if reached := [row.strategy for row in rows if not row.missed]:
+        sentences.append(f"Each run of {' and '.join(reached)} reached it.")
+    if missed := [f"{row.missed} run{'s' * (row.missed > 1)} of {row.strategy}" for row in rows if row.missed]:
+        advice = "give more --epochs or --seconds, or a lower --target"
+        sentences.append(f"{' and '.join(missed)} missed it. Such a strategy's time is not compared; {advice}.")
+    return [" ".join(sentences)]
+
+
 PEERS = ("ddp", "ddp(fp16)", "ddp(powersgd)", "ddp(stretto)", "ddp(stretto, int8)")
 
 
@@ -296,7 +309,7 @@ def compare(
     comparison = _Comparison(_output.console(json), agents, lab)
     for number, job in enumerate(jobs, 1):
         comparison.train(job, f"{number} of {len(jobs)}")
-    findings = conclusions(comparison.rows, comparison.fewest_runs, jobs[0])
+    findings = _about_target(comparison.rows, jobs[0]) + conclusions(comparison.rows, comparison.fewest_runs, jobs[0])
     comparison.print(findings)
     title = f"{workload}: {agents} agents, {seeds} seed{'s' * (seeds > 1)}" + (f", {network}" if network else "")
     if out is not None:
@@ -361,8 +374,6 @@ class _Comparison:
         for row in rows:
             if row.verdict:
                 self.console.print(f"{row.strategy}: {row.verdict}")
-            if row.missed:
-                self.console.print(f"{row.strategy}: {row.missed} runs did not reach the target")
         for run, error in self.failed.items():
             self.console.print(f"{run}: failed: {error}")
 

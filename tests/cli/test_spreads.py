@@ -54,6 +54,12 @@ def test_a_strategy_that_missed_the_target_is_not_called_faster(compared: Any) -
     assert 'local_sgd <span class="word">(runs that missed the target: 1)' in page
 
 
+def test_the_target_is_named_also_if_only_one_strategy_reached_it(compared: Any) -> None:
+    for text in compared("--target", "0.895"):
+        assert "Target: an accuracy of 89.5 %. Each run of allreduce reached it." in text
+        assert "2 runs of local_sgd and 1 run of asp missed it." in text
+
+
 def test_a_time_limit_is_no_result(compared: Any) -> None:
     assert "Time:" not in "".join(compared("--seconds", "7"))
 
