@@ -31,7 +31,6 @@ def describe_training(result: Result, servers: int = 0) -> str:
     seconds = result.session[1]
     rows = [
         *_traffic(fmean(result.sent_training), fmean(result.sent_by_allreduce), servers),
-        *_on_the_wire(result),
         _waiting(fmean(result.waiting), seconds, result.agents),
         *_compression(fmean(result.codec_seconds)),
         *_staleness(result.staleness, strategy),
@@ -89,11 +88,6 @@ def _relation(ratio: float) -> str:
     if ratio < 1 / _ABOUT_EQUAL:
         return f"{1 / ratio:,.1f} times less than"
     return "about as much as" if ratio < _ABOUT_EQUAL else f"{ratio:,.1f} times as much as"
-
-
-def _on_the_wire(result: Result) -> Iterator[_Row]:
-    if result.link not in ("auto", "shm") and (wire := fmean(result.wire_sent)):
-        yield "", f"with the start of the run and all headers, the system counted {amount(wire)}"
 
 
 def _waiting(waited: float, seconds: float, agents: int) -> _Row:

@@ -27,6 +27,11 @@ def test_a_codec_shows_the_bytes_that_it_saves_and_the_time_that_it_takes() -> N
     assert "25.0 % of 2.0 s" in text and "0.40 s of CPU time" in text and "compressed with int8" in text
 
 
+def test_the_traffic_of_the_start_does_not_stand_beside_a_saving() -> None:
+    outcomes = [outcome(rank, sent_training=63_000, wire_sent=4_900_000) for rank in range(2)]
+    assert "4.9 MB" not in describe_training(combine(job(link="tcp"), outcomes))
+
+
 def test_more_bytes_than_those_of_all_reduce_are_not_called_a_saving() -> None:
     assert "1.5 times as much as uncompressed all-reduce" in described("gossip_sgd", sent_training=150_000_000)
 
