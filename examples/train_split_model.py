@@ -37,8 +37,8 @@ def main() -> None:
     x, y = data.test
     with torch.no_grad():
         accuracy = (model(x.flatten(1)).argmax(1) == y).float().mean()
-    if agent.team is None or agent.team.leads:
-        print(f"agent {agent.rank} of {agent.size}: accuracy {accuracy:.3f}")
+    if agent.rank == 0 and (agent.team is None or agent.team.leads):
+        print(f"accuracy {accuracy:.3f}")
         print("gain: each process needs memory for only its part of the model")
         print("cost: each step waits for exchanges between these processes")
 

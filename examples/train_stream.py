@@ -75,6 +75,7 @@ def main() -> None:
     if args.checkpoint:
         agent.checkpoint(args.checkpoint, every=10)
 
+    begin, waited_before = time.monotonic(), agent.report().waiting
     for x, y in stream:
         output = model(x)
         loss = F.cross_entropy(output, y)
@@ -86,8 +87,9 @@ def main() -> None:
             print(f"step {agent.steps:,}: accuracy {stream.accuracy:.3f} on the last messages", flush=True)
     print(f"agent {agent.rank} of {agent.size}: {stream.proof()}; {stream.counts}")
     if agent.rank == 0 and agent.size > 1:
+        waited, seconds = agent.report().waiting - waited_before, time.monotonic() - begin
         print(f"gain: {agent.size} agents shared the messages, and learned from them without storing a dataset")
-        print(f"cost: they averaged their gradients in each step, and this one waited {agent.report().waiting:.1f} s")
+        print(f"cost: they averaged their gradients in each step, and this one waited {waited:.1f} of {seconds:.1f} s")
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@ from stretto.cli._output import amount, percent
 from stretto.core import Strategy
 from stretto.core.linux import usable_cores
 from stretto.core.registry import parse
+from stretto.strategies.server_options import ServerOptions
 from stretto.strategies.trade_offs import describe_method, steps_late, trade_offs
 from stretto.workloads.policy_job import PolicyResult
 from stretto.workloads.result import Result
@@ -33,6 +34,7 @@ def describe_training(result: Result, servers: int = 0) -> str:
         *_traffic(fmean(result.sent_training), fmean(result.sent_by_allreduce), servers),
         _waiting(fmean(result.waiting), seconds, result.agents),
         *_compression(fmean(result.codec_seconds)),
+        *_steps(strategy, result.allreduce_steps),
         *_staleness(result.staleness, strategy),
         *_trade_offs(strategy),
     ]
@@ -45,7 +47,8 @@ def describe_policy_training(result: PolicyResult, asked: str) -> str:
     if agents == 1:
         return _ALONE
     strategy: Strategy = parse(result.last_strategy, "strategy")
-    rows = [*_traffic(result.sent, result.sent_by_allreduce), _waiting(result.waiting, result.seconds, agents)]
+    traffic = _traffic(result.sent, result.sent_by_allreduce, baseline="an all-reduce of their gradients")
+    rows = [*traffic, _waiting(result.waiting, result.seconds, agents)]
     if not result.exchanges_experience:
         return _lines(_heading(asked, strategy), [*rows, *_staleness({}, strategy), *_trade_offs(strategy)])
     rows.append(("gain", "the agents divide the environment steps, and exchange only once for each update"))
@@ -63,16 +66,18 @@ def _lines(heading: str, rows: Iterable[_Row]) -> str:
     return "\n".join([heading, *(f"  {name + ':' * bool(name):<11}{text}" for name, text in rows)])
 
 
-def _traffic(sent: float, by_allreduce: float, servers: int = 0) -> Iterator[_Row]:
+def _traffic(
+    sent: float, by_allreduce: float, servers: int = 0, baseline: str = "uncompressed all-reduce"
+) -> Iterator[_Row]:
     if servers:
         yield (
             "traffic",
-            f"each agent sent {amount(sent)} on average; uncompressed all-reduce sends {amount(by_allreduce)}",
+            f"each agent sent {amount(sent)} on average; {baseline} sends {amount(by_allreduce)}",
         )
         yield "", "not counted: what dedicated servers sent"
     elif sent and by_allreduce:
         relation = _relation(sent / by_allreduce)
-        yield "traffic", f"each agent sent {amount(sent)}, {relation} uncompressed all-reduce ({amount(by_allreduce)})"
+        yield "traffic", f"each agent sent {amount(sent)}, {relation} {baseline} ({amount(by_allreduce)})"
         own, other = (f"{8e-6 * size / _SLOW_MBIT:,.2f} s" for size in (sent, by_allreduce))
         yield "", f"at {_SLOW_MBIT} Mbit/s, sending that would take {own}, and all-reduce {other}"
     else:
@@ -102,12 +107,17 @@ def _compression(seconds: float) -> Iterator[_Row]:
         yield "codec", f"{seconds:,.2f} s of CPU time in each agent"
 
 
+def _steps(strategy: Strategy, of_allreduce: int) -> Iterator[_Row]:
+    is_asynchronous = isinstance(strategy.exchange, ServerOptions) and strategy.exchange.staleness != 0
+    if is_asynchronous and strategy.signal == "gradient":
+        yield "steps", f"each push of one agent counts as a step; all-reduce makes {of_allreduce:,} steps of all agents"
+
+
 def _staleness(pushes: Mapping[int, int], strategy: Strategy) -> Iterator[_Row]:
     """``pushes``: their numbers by their staleness."""
     if late := sum(staleness * count for staleness, count in pushes.items()):
-        count = sum(pushes.values())
-        mean, most = late / count, max(pushes)
-        yield "staleness", f"a push missed {mean:.1f} newer updates on average, and at most {most} ({count:,} pushes)"
+        mean, most = late / sum(pushes.values()), max(pushes)
+        yield "staleness", f"a push missed {mean:.1f} pushes of all other agents on average, and at most {most}"
     if steps := steps_late(strategy):
         yield "staleness", f"each exchange is applied {steps} step{'s' * (steps > 1)} late"
 

@@ -33,7 +33,7 @@ from stretto.workloads.result import Job, Result
 
 NOT_COUNTED: Final = "-"
 _LEGEND: Final = (
-    "Medians over the seeds, with their range. kB per step: what each agent sends. ratio: that of the codec.\n"
+    "Medians over the seeds, with their range. kB per step: what each agent sends.\n"
     "times ideal: the time, over that of the same run without any waiting."
 )
 
@@ -181,13 +181,13 @@ def progress_table(rows: Sequence[Row]) -> Table:
 
 def cost_table(rows: Sequence[Row]) -> Table:
     """Returns a table of the costs: bytes, CPU time, and how the time compares with that on an ideal network."""
-    table = _table("kB\nper step", "ratio", "codec, ms\nper step", "CPU, s", "computing,\n%", "times\nideal")
+    table = _table("kB\nper step", "codec's\nratio", "codec, ms\nper step", "CPU, s", "computing,\n%", "times\nideal")
     for r in rows:
         network = f"{100 * (1 - r.waiting.median):.0f}", f"{r.ideal:.2f}"
         table.add_row(
             r.strategy,
             f"{r.sent.median / 1e3:,.1f}" if r.counted else NOT_COUNTED,
-            f"{r.ratio:.1f}",
+            f"{r.ratio:.1f}" if r.verdict else NOT_COUNTED,
             f"{1e3 * r.codec_seconds.median:.2f}",
             f"{r.cpu_seconds:.0f}",
             *(network if r.counted else (NOT_COUNTED, NOT_COUNTED)),

@@ -76,8 +76,9 @@ def trade_offs(strategy: Strategy) -> list[TradeOff]:
 def _departures(strategy: Strategy) -> Iterator[TradeOff]:
     if isinstance(strategy.exchange, ServerOptions) and strategy.exchange.staleness != 0:
         bound = strategy.exchange.staleness
+        limit = f", unless it is more than {bound} of its own pushes ahead of that one" if bound else ""
         yield TradeOff(
-            "no agent waits for a slower one" + (f", unless it is more than {_steps(bound)} ahead" if bound else ""),
+            f"no agent waits for a slower one{limit}",
             "pushes are computed from stale weights, and each waits for the servers' answer",
         )
     if strategy.beside is not None:
@@ -100,7 +101,7 @@ def _trade_off_of_peers(plan: PeerAveragingPlan) -> TradeOff:
         return _LOCAL_STEPS
     return TradeOff(
         "an exchange needs only a few peers, which suits many agents, or some bad links",
-        "updates spread slowly, so the weights differ between agents, and training may need more samples",
+        "the agents' weights differ until they are averaged at the end, so training may need more samples",
     )
 
 
@@ -109,7 +110,3 @@ def _when(schedule: Schedule) -> str:
         return f"on the schedule {schedule}"
     steps = steps_between(schedule)
     return "in every step" if steps == 1 else f"every {steps} steps"
-
-
-def _steps(count: int) -> str:
-    return f"{count} step{'s' * (count != 1)}"

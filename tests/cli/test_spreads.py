@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -67,3 +68,7 @@ def test_a_time_limit_is_no_result(compared: Any) -> None:
 def test_the_bytes_of_asynchronous_agents_are_those_of_a_step_of_all() -> None:
     result = combine(job(), [outcome(0, steps=400, allreduce_steps=100, sent_training=5000)])
     assert compare.make_row("asp", [result]).sent.median == 50
+
+
+def test_a_strategy_without_a_codec_has_no_ratio(compared: Any) -> None:
+    assert re.search(r"local_sgd +0\.9 +- ", compared()[0])

@@ -8,9 +8,10 @@ import pytest
 from support.jobs import job, outcome
 from torch import nn
 
-from stretto.cli._strategy_costs import describe_training
+from stretto.cli._strategy_costs import describe_policy_training, describe_training
 from stretto.core.registry import names
 from stretto.workloads.allreduce_traffic import AllReduceTraffic
+from stretto.workloads.policy_job import PolicyResult
 from stretto.workloads.result import combine
 
 
@@ -37,9 +38,22 @@ def test_more_bytes_than_those_of_all_reduce_are_not_called_a_saving() -> None:
 
 
 def test_staleness_is_shown_only_where_there_is_any() -> None:
-    assert "missed 1.5 newer updates on average, and at most 2 (4 pushes)" in described("ssp", staleness={0: 1, 2: 3})
+    assert "1.5 pushes of all other agents on average, and at most 2" in described("ssp", staleness={0: 1, 2: 3})
     assert "each exchange is applied 1 step late" in described("delayed")
     assert "stale" not in described("bsp", staleness={0: 4}) + described("gossip_sgd") + described("local_sgd")
+
+
+def test_the_steps_and_the_bound_of_asynchronous_agents_have_units() -> None:
+    text = described("ssp", allreduce_steps=240)
+    assert "each push of one agent counts as a step; all-reduce makes 240" in text and "4 of its own pushes" in text
+    assert "counts as a step" not in described("bsp")
+
+
+def test_experience_is_compared_with_an_all_reduce_of_gradients() -> None:
+    steps = {"episodes": 1, "environment_steps": 1, "resumed_steps": 0, "mean_return": 0.0, "digests": ["d", "d"]}
+    costs = {"seconds": 1.0, "waiting": 0.5, "sent": 1000, "sent_by_allreduce": 4000}
+    result = PolicyResult(last_strategy="allreduce", exchanges_experience=True, **steps, **costs)
+    assert "4.0 times less than an all-reduce of their gradients" in describe_policy_training(result, "allreduce")
 
 
 def test_every_strategy_names_its_gain_and_its_cost() -> None:
@@ -54,6 +68,7 @@ def test_every_strategy_names_its_gain_and_its_cost() -> None:
         ("bsp(codec=int8)", "compressed with int8, and pulls weights", "weights, compressed"),
         ("hierarchical_local_sgd", "every 4 steps, and all agents every 64 steps", "a few peers"),
         ("decoupled_diloco", "a center that all agents share", "a few peers"),
+        ("gossip_sgd", "until they are averaged at the end", "equals that of one process"),
         ("async_easgd", "applied 10 steps late", "only some of the others"),
     ],
 )
