@@ -87,6 +87,51 @@ def test_a_table_beside_the_folders_wins_until_they_are_named(
     assert read(tmp_path, train=".") == READ
 
 
+def write_texts(folder: Path, names: str) -> Path:
+    """Writes two texts into each of these folders. Each text is the name of its folder."""
+    return write(folder, {f"{name}/{i}.txt": name for name in names.split() for i in range(2)})
+
+
+@pytest.mark.parametrize(
+    ("training", "testing", "others", "classes", "said"),
+    [
+        ("hr/1 it/1 staff-training/1 staff-training/2", "", "", "hr it staff-training", "is read as a class"),
+        ("card train_tickets/1 train_tickets/2", "", "", "card train_tickets", "is read as a class"),
+        ("hr it training/1 training/2", "", "", "hr it training", "is read as a class"),
+        ("a-testing/1 a-testing/2 b-training/1 b-training/2", "", "", "a-testing b-training", "is read as a class"),
+        ("dev hr ops", "", "", "dev hr ops", ""),
+        ("card/2023 card/2024", "", "", "2023 2024", "has only the folder card, so the classes are the subfolders"),
+        ("seg_train/a seg_train/b", "seg_test/a", "seg_pred", "a b", "and not seg_pred"),
+        ("train/a train/b", "dev/a dev/b", "", "a b", ""),
+        ("a/train b/train", "a/test b/test", "a/val", "a b", "not used: a/val"),
+        ("a b", "a/test b/test", "", "a b", ""),
+        ("a/train b/train c", "a/dev b/dev", "", "a b c", "c has no folder for testing"),
+        ("a/train a/test b c", "", "", "a b c", "a/test is not kept for testing"),
+        ("bad good", "test/bad test/good", "val/good", "bad good", "not used: val"),
+        ("bad good", "", "test", "bad good", "test is left out; to test on it"),
+    ],
+)
+def test_classes_are_told_from_parts(
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    *,
+    training: str,
+    testing: str,
+    others: str,
+    classes: str,
+    said: str,
+) -> None:
+    train, test, _ = texts.read(write_texts(tmp_path, f"{training} {testing} {others}"))
+    assert set(train.texts) == set(training.split()) and set(train.labels) == set(classes.split())
+    assert set(test.texts if test else []) == set(testing.split()) and said in capsys.readouterr().err
+
+
+def test_the_user_can_name_the_folder_of_the_classes(tmp_path: Path) -> None:
+    write_texts(tmp_path, "hr training/a training/b testing/a testing/b")
+    assert set(read(tmp_path, train=str(tmp_path))[1]) == {"hr", "training"}
+    assert texts.read(tmp_path, Choices({"train": "training"}))[1].labels == ["a", "a", "b", "b"]
+
+
 def test_folders_of_tables_are_no_classes(tmp_path: Path) -> None:
     write(tmp_path, {f"{part}/{i}.txt": f"text,label\n{part} {i},a\n" for part in ("train", "test") for i in "xy"})
     assert read(tmp_path) == (["train x", "train y"], ["a", "a"])

@@ -27,7 +27,10 @@ def without_outer_folders(path: Path, is_sample: IsSample) -> Path:
 
 
 def find_parts(path: Path, is_sample: IsSample) -> tuple[Path, Path | None]:
-    """Returns the folder with the classes for training, and that for testing if there is one."""
+    """Returns the folder with the classes for training, and that for testing if there is one.
+
+    Saved runs of ``images`` rely on these rules. For texts see :mod:`~stretto.workloads.readers.text_layout`.
+    """
     train = _find_part(path, _TRAINING, is_sample)
     return (path, None) if train is None else (train, _find_part(path, _TESTING, is_sample))
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import shlex
 import unicodedata
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -14,7 +15,7 @@ from stretto.core.logging import logger
 from stretto.errors import DataError
 from stretto.workloads.phases import tracked
 from stretto.workloads.readers.choices import Choices, log_use
-from stretto.workloads.readers.class_folders import find_parts, subfolders, without_outer_folders
+from stretto.workloads.readers.class_folders import subfolders
 from stretto.workloads.readers.files import counted, read_texts, shorten
 from stretto.workloads.readers.parts import (
     TEST,
@@ -25,16 +26,15 @@ from stretto.workloads.readers.parts import (
     log_unused,
     may_have_tables,
 )
+from stretto.workloads.readers.text_layout import Layout, Part, find_layout, layout_of_classes
 
 _LAYOUT: Final = "a folder with a subfolder of .txt files for each class, such as reviews/good and reviews/bad"
 
-_UNLABELED: Final = ("unsup", "unlabeled", "unlabelled")
-"""Folders that are no class. The IMDB reviews have one."""
 _OF_WINDOWS: Final = ("thumbs.db", "desktop.ini")
 
 
-def find(path: Path, choices: Choices) -> tuple[Path, Path | None] | None:
-    """Returns the folder with the classes for training, and that for testing; None if the data are tables.
+def find(path: Path, choices: Choices) -> Layout | None:
+    """Returns the classes for training and for testing; None if the data are tables.
 
     Raises:
         DataError: a folder cannot be read, or the one that the user has named for testing does not fit.
@@ -45,23 +45,51 @@ def find(path: Path, choices: Choices) -> tuple[Path, Path | None] | None:
         raise DataError(f"cannot read {e.filename}: {e.strerror}") from e
 
 
-def _find(path: Path, choices: Choices) -> tuple[Path, Path | None] | None:
-    top = without_outer_folders(path, _is_text)
-    train, test = find_parts(top, _is_text)
-    train = _named(path, TRAIN, choices) or train
-    if not _has_classes(train):
-        if subfolders(path) and not may_have_tables(path) and not choices.get(TRAIN):
-            raise DataError(f"{train} has no table, and fewer than two folders of texts; give a table, or {_LAYOUT}")
+def _find(path: Path, choices: Choices) -> Layout | None:
+    named = _named(path, TRAIN, choices)
+    if named is not None and not named.is_dir():
         return None
-    if not choices.get(TRAIN) and _prefers_tables(path, train):
+    layout = find_layout(path, _is_text, _has_texts)
+    if named is not None:
+        layout = _with_training(named, layout)
+    if not _has_classes(layout.train):
+        if subfolders(path) and not may_have_tables(path) and named is None:
+            folder = layout.train.folder
+            raise DataError(f"{folder} has no table, and fewer than two folders of texts; give a table, or {_LAYOUT}")
         return None
-    if train != top and not choices.get(TRAIN):
-        used = {folder for part in (train, test or train) for folder in (part, *part.parents)}
-        log_unused(top, [x.name for x in subfolders(top) if x not in used and x.name != choices.get(TEST)])
-    test = _named(path, TEST, choices) or (test if train != top else None)
-    if test is not None:
-        _check_test(test, train)
-    return train, test
+    if named is None and _prefers_tables(path, layout.train.folder):
+        return None
+    if (test := _named(path, TEST, choices)) is not None:
+        _check_test(test, layout.train)
+        layout = replace(layout, test=Part.of(test))
+    _log_layout(path, layout)
+    return layout
+
+
+def _with_training(folder: Path, found: Layout) -> Layout:
+    """Returns the classes in the folder that the user has named, with the test that was found outside of them."""
+    layout = layout_of_classes(folder)
+    is_beside = found.test is not None and found.test.folder != found.train.folder
+    if layout.test is None and found.test and is_beside and not _overlaps(found.test.folder, layout.train):
+        return replace(layout, test=found.test)
+    return layout
+
+
+def _log_layout(path: Path, layout: Layout) -> None:
+    for doubt in layout.doubts:
+        logger.warning("%s", doubt)
+    used = {x.resolve() for part in (layout.train, layout.test) if part for x in part.paths}
+    unused = _unused(path, used, {parent for x in used for parent in x.parents})
+    log_unused(path, [str(x.relative_to(path)) for x in unused])
+
+
+def _unused(folder: Path, used: Collection[Path], around: Collection[Path]) -> Iterator[Path]:
+    """Yields the folders and texts that are not ``used``. ``around``: the folders that contain those which are."""
+    for entry in _entries(folder):
+        if entry.resolve() in around and not entry.is_symlink():
+            yield from _unused(entry, used, around)
+        elif entry.resolve() not in used and entry.resolve() not in around and (entry.is_dir() or _is_text(entry)):
+            yield entry
 
 
 def _prefers_tables(path: Path, train: Path) -> bool:
@@ -80,36 +108,43 @@ def _named(path: Path, role: str, choices: Choices) -> Path | None:
     return path / name if (path / name).exists() else Path(name).expanduser()
 
 
-def _has_classes(folder: Path) -> bool:
+def _has_classes(part: Part) -> bool:
     """Returns whether two subfolders have several texts. Folders of other data often have a single README.txt."""
-    found = subfolders(folder) if folder.is_dir() else []
-    return sum(len(list(islice(filter(_is_text, _files(x)), 2))) == 2 for x in found) > 1
+    return sum(_has_texts(part.folder / name) for name in part.classes) > 1
 
 
-def _check_test(test: Path, train: Path) -> None:
+def _has_texts(folder: Path) -> bool:
+    return len(list(islice(filter(_is_text, _files(folder)), 2))) == 2
+
+
+def _check_test(test: Path, train: Part) -> None:
     if not test.is_dir() or not subfolders(test):
         raise DataError(f"--use {TEST}={test}: the texts for training are in folders, so name {_LAYOUT}")
-    if test.resolve().is_relative_to(train.resolve()):
+    if _overlaps(test, train):
         raise DataError(
-            f"{test} cannot be both {TRAIN} and {TEST}; name a folder outside of {train} with --use test=NAME"
+            f"{test} cannot be both {TRAIN} and {TEST}; name a folder outside of {train.folder} with --use test=NAME"
         )
 
 
-def read_classes(folder: Path, purpose: str) -> tuple[list[str], list[str]]:
-    """Returns the texts in the subfolders of a folder, and for each the name of its subfolder.
+def _overlaps(folder: Path, part: Part) -> bool:
+    own = folder.resolve()
+    return any(own.is_relative_to(x) or x.is_relative_to(own) for x in map(Path.resolve, part.paths))
+
+
+def read_classes(part: Part, purpose: str) -> tuple[list[str], list[str]]:
+    """Returns the texts of a part, and for each the name of its class.
 
     Raises:
         DataError: a file cannot be read, or there are no texts.
     """
-    classes = [x for x in subfolders(folder) if x.name.lower() not in _UNLABELED]
-    paths = _only_texts([file for x in classes for file in _files(x)])
+    folder = part.folder
+    paths = _only_texts([file for x in part.paths if _is_content(x) for file in (_files(x) if x.is_dir() else [x])])
     texts = {path: text for path, text in zip(paths, _read(paths, folder), strict=True) if text}
     if not texts:
         raise DataError(f"{folder} has no texts for {purpose}; give {_LAYOUT}")
     labels = [_as_text(path.relative_to(folder).parts[0]) for path in texts]
     names = shorten(", ".join(dict.fromkeys(labels)), 80)
     log_use(folder, f"{counted(len(texts), 'text')} for {purpose}, of the classes {names}")
-    log_unused(folder, [x.name for x in _entries(folder) if x not in classes and (x.is_dir() or _is_text(x))])
     if empty := [path for path in paths if path not in texts]:
         logger.warning("left out %s without text, such as %s", counted(len(empty), "file"), empty[0])
     return list(texts.values()), labels
@@ -157,5 +192,9 @@ def _files(folder: Path) -> Iterator[Path]:
 
 
 def _entries(folder: Path) -> list[Path]:
-    """Returns what is in a folder, without what systems and editors have put there."""
-    return [x for x in entries(folder) if x.name != "__MACOSX" and x.name.lower() not in _OF_WINDOWS]
+    return list(filter(_is_content, entries(folder)))
+
+
+def _is_content(path: Path) -> bool:
+    """Returns False for what systems and editors put into folders."""
+    return not path.name.startswith((".", "~$", "__MACOSX")) and path.name.lower() not in _OF_WINDOWS

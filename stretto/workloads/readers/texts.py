@@ -20,6 +20,7 @@ from stretto.workloads.readers.files import counted, decode, read_bytes, read_te
 from stretto.workloads.readers.parts import DEV, TEST, TRAIN, find_tables, may_have_tables, table_to_predict
 from stretto.workloads.readers.spaced_columns import parse_spaced
 from stretto.workloads.readers.table import Table, make_table
+from stretto.workloads.readers.text_layout import Layout, Part
 
 TEXT: Final = Role(
     "text",
@@ -67,7 +68,7 @@ def read(path: Path, choices: Choices = NONE) -> tuple[LabeledTexts, LabeledText
     folders = None if names_columns and path.is_dir() and may_have_tables(path) else text_folders.find(path, choices)
     if folders is not None and names_columns:
         raise DataError(f"{path} has folders of texts, which have no columns; leave out --use text and --use label")
-    train, test, later = _read_tables(path, choices) if folders is None else _read_folders(*folders, choices)
+    train, test, later = _read_tables(path, choices) if folders is None else _read_folders(folders, choices)
     classes = choices.trained.get("classes", ())
     spelling = _spellings(train.labels + (test.labels if test else []), classes, train.name)
     train = replace(train, labels=[spelling[name] for name in train.labels])
@@ -76,13 +77,12 @@ def read(path: Path, choices: Choices = NONE) -> tuple[LabeledTexts, LabeledText
     return train, test and replace(test, labels=[spelling[name] for name in test.labels]), later
 
 
-def _read_folders(
-    train: Path, test: Path | None, choices: Choices
-) -> tuple[LabeledTexts, LabeledTexts | None, Choices]:
-    def read_part(folder: Path, purpose: str) -> LabeledTexts:
-        return LabeledTexts(str(folder), *text_folders.read_classes(folder, purpose))
+def _read_folders(layout: Layout, choices: Choices) -> tuple[LabeledTexts, LabeledTexts | None, Choices]:
+    def read_part(part: Part, purpose: str) -> LabeledTexts:
+        return LabeledTexts(str(part.folder), *text_folders.read_classes(part, purpose))
 
-    return read_part(train, "training"), read_part(test, "testing") if test else None, choices.after({})
+    train = read_part(layout.train, "training")
+    return train, read_part(layout.test, "testing") if layout.test else None, choices.after({})
 
 
 def _read_tables(path: Path, choices: Choices) -> tuple[LabeledTexts, LabeledTexts | None, Choices]:
