@@ -146,9 +146,10 @@ def load_encoded(path: Path | None, encode: Encode, choices: Choices = NONE, *, 
         _check_labels(train, test)
     classes = sorted(set(labels))
     if not 1 < len(classes) <= max(2, len(train.labels) // 2):
+        found = f"{len(classes)} different labels" if len(classes) > 1 else f"only the label {shorten(classes[0])!r}"
         raise DataError(
-            f"{train.name}: {len(train.labels)} texts have {len(classes)} different labels, so there is nothing to "
-            "learn; give more texts for each label, or name a table's column of labels with --use label=COLUMN"
+            f"{train.name}: {len(train.labels)} texts have {found}, so there is nothing to learn; give several texts "
+            "for each of at least two labels, or name a table's column of labels with --use label=COLUMN"
         )
     number = {name: i for i, name in enumerate(classes)}
     y = torch.tensor([number[name] for name in labels])

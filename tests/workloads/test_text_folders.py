@@ -146,7 +146,14 @@ def test_a_named_folder_is_for_testing_also_after_a_resume(tmp_path: Path) -> No
 @pytest.mark.parametrize(
     ("files", "named", "words"),
     [
-        ({"a/1.txt": "x", "a/2.txt": "x", "b/1.doc": "x"}, {}, "fewer than two folders of texts; give a table, or a"),
+        (
+            {"a/1.txt": "x", "a/2.txt": "x", "b/1.doc": "x"},
+            {},
+            "fewer than two folders of texts, .* give a table, or a",
+        ),
+        ({"a/1.md": "x", "b/1": "x"}, {}, "only .txt files count, and not 2 files with .md, no ending; rename"),
+        ({"1.txt": "where is my card", "2.txt": "lost"}, {}, "has .txt files, but no subfolders for their classes"),
+        (REVIEWS | {"bad/1.txt": "", "bad/2.txt": ""}, {}, "only the class good has texts .* not empty into bad$"),
         (REVIEWS | {"bad/3.txt": b"5 \xa3 lost"}, {}, r"bad/3.txt, line 1: .* not UTF-8 .* iconv -f"),
         (REVIEWS | {"bad/3.txt": b"%PDF-1"}, {}, "bad/3.txt is a PDF document"),
         (dict.fromkeys(REVIEWS, ""), {}, "has no texts for training"),

@@ -55,7 +55,8 @@ def _find(path: Path, choices: Choices) -> Layout | None:
     if not _has_classes(layout.train):
         if subfolders(path) and not may_have_tables(path) and named is None:
             folder = layout.train.folder
-            raise DataError(f"{folder} has no table, and fewer than two folders of texts; give a table, or {_LAYOUT}")
+            problem = f"{folder} has no table, and fewer than two folders of texts{_other_endings(folder)}"
+            raise DataError(f"{problem}; give a table, or {_LAYOUT}")
         return None
     if named is None and _prefers_tables(path, layout.train.folder):
         return None
@@ -64,6 +65,33 @@ def _find(path: Path, choices: Choices) -> Layout | None:
         layout = replace(layout, test=Part.of(test))
     _log_layout(path, layout)
     return layout
+
+
+def _other_endings(folder: Path) -> str:
+    """Returns the part of an error that names the files which are no texts because of their endings."""
+    others = [file for x in subfolders(folder) for file in _files(x) if not _is_text(file)]
+    endings = shorten(", ".join(sorted({file.suffix.lower() or "no ending" for file in others})))
+    ignored = f", since only .txt files count, and not {counted(len(others), 'file')} with {endings}"
+    return f"{ignored}; rename those if they are plain text" if others else ""
+
+
+def check_is_no_single_class(path: Path, as_table: DataError) -> None:
+    """Raises DataError if ``path``, which could not be read as a table, has only loose text files."""
+    if path.is_dir() and not subfolders(path) and not certain_tables(path) and _has_texts(path):
+        raise DataError(
+            f"{path} has .txt files, but no subfolders for their classes; give {_LAYOUT}. "
+            f"If the files are parts of a table instead: {as_table}"
+        ) from as_table
+
+
+def check_classes(part: Part, labels: Collection[str]) -> None:
+    """Raises DataError if the files of all classes but one have no text."""
+    if len(set(labels)) == 1:
+        empty = shorten(", ".join(name for name in part.classes if _as_text(name) not in labels))
+        raise DataError(
+            f"{part.folder}: only the class {next(iter(labels))} has texts for training, so there is nothing to learn; "
+            f"put .txt files that are not empty into {empty}"
+        )
 
 
 def _with_training(folder: Path, found: Layout) -> Layout:

@@ -68,7 +68,11 @@ def read(path: Path, choices: Choices = NONE) -> tuple[LabeledTexts, LabeledText
     folders = None if names_columns and path.is_dir() and may_have_tables(path) else text_folders.find(path, choices)
     if folders is not None and names_columns:
         raise DataError(f"{path} has folders of texts, which have no columns; leave out --use text and --use label")
-    train, test, later = _read_tables(path, choices) if folders is None else _read_folders(folders, choices)
+    try:
+        train, test, later = _read_tables(path, choices) if folders is None else _read_folders(folders, choices)
+    except DataError as e:
+        text_folders.check_is_no_single_class(path, e)
+        raise
     classes = choices.trained.get("classes", ())
     spelling = _spellings(train.labels + (test.labels if test else []), classes, train.name)
     train = replace(train, labels=[spelling[name] for name in train.labels])
@@ -82,6 +86,7 @@ def _read_folders(layout: Layout, choices: Choices) -> tuple[LabeledTexts, Label
         return LabeledTexts(str(part.folder), *text_folders.read_classes(part, purpose))
 
     train = read_part(layout.train, "training")
+    text_folders.check_classes(layout.train, train.labels)
     return train, read_part(layout.test, "testing") if layout.test else None, choices.after({})
 
 
