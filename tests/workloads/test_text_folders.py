@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -62,6 +63,18 @@ def test_short_files_tell_their_code_page_together(tmp_path: Path, capsys: pytes
     write(tmp_path, {f"{'好差'[i < 10]}/{i:02}.txt": x.encode("gbk") for i, x in enumerate(said)})
     assert sorted(read(tmp_path)[0]) == sorted(said)
     assert capsys.readouterr().err.count("is read as GB18030") == 1
+
+
+def test_one_command_converts_all_files_in_a_code_page_and_no_others(tmp_path: Path) -> None:
+    encodings = ("utf-8", "utf-8-sig", "utf-16", "cp1252")
+    files = {f"{name}/{x}.txt": "a café for £5".encode(x) for name in ("bad", "very good") for x in encodings}
+    folder = write(tmp_path / "my texts", files | {"bad/wide.txt": "很好".encode("utf-16")})
+    with pytest.raises(DataError, match=r"2 files are not UTF-8, .* WINDOWS-1252, which gives 'café") as error:
+        read(folder)
+    command = str(error.value).splitlines()[-1].replace("ENCODING", "WINDOWS-1252")
+    for _ in range(2):
+        subprocess.run(["sh", "-c", command], check=True)
+        assert set(read(folder)[0]) == {"a café for £5", "很好"}
 
 
 def test_what_is_no_text_is_left_out_and_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -10,6 +10,7 @@ import codecs
 import re
 import shlex
 import unicodedata
+from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
@@ -42,6 +43,10 @@ _LEAST_CONFIDENCE: Final = 0.2
 """About what five short lines of Chinese reach."""
 _FEWEST_BYTES: Final = 40
 _SAMPLE_BYTES: Final = 100_000
+_IS_UNICODE: Final = (
+    r'LC_ALL=C grep -qaP "\x00|^(\xff\xfe|\xfe\xff|\x841\x953)" "$1" || iconv -f UTF-8 -t UTF-8 "$1" >/dev/null 2>&1'
+)
+"""A shell's test of whether a file has zero bytes or a byte order mark, or is UTF-8."""
 
 
 def decode_code_page(content: bytes, name: str, at: int) -> str:
@@ -50,18 +55,42 @@ def decode_code_page(content: bytes, name: str, at: int) -> str:
     Raises:
         DataError: the encoding is not certain, or is not that of the whole file.
     """
-    lines = [line for line in content.splitlines() if not line.isascii()]
-    sample = b"\n".join(lines)[:_SAMPLE_BYTES]
     problem = _describe(content, name, at)
-    if _is_mostly_utf8(sample) or any(map(_is_east_asian_utf8, lines)):
+    if _is_partly_utf8(content):
         raise DataError(f"{problem}, unlike other text in the file; correct that line, or save each part as UTF-8")
-    encodings, is_certain = _detect(sample)
+    encodings, is_certain = _detect(_sample(content))
     detected = _readings(content, encodings)
     if not (detected and is_certain):
         raise DataError(f"{problem}{_advice(name, _plausible_readings(content, detected))}")
     encoding, text = next(iter(detected.items()))
     logger.warning("%s is read as %s; if %r is wrong, save the file as UTF-8", name, encoding, _excerpt(text))
     return text
+
+
+def advice_for_folder(contents: Collection[bytes], folder: str) -> str:
+    """Returns how to convert all these files of a folder; nothing if no encoding fits all of them."""
+    content = b"\n".join(contents)
+    encodings = _plausible_readings(content, _readings(content, _detect(_sample(content))[0]))
+    if not encodings or any(map(_is_partly_utf8, contents)):
+        return ""
+    previews, condition, encoding = _choice(encodings)
+    script = f'{_IS_UNICODE} || {{ iconv -f {encoding} -t UTF-8 "$1" > "$1.new" && mv "$1.new" "$1" || rm "$1.new"; }}'
+    return (
+        f"they may be {previews}. Save them as UTF-8, or {condition} text is right, convert them all in place:\n"
+        f"find -H {shlex.quote(folder)} -type f -iname '[!.]*.txt' -exec sh -c '{script}' sh {{}} \\;"
+    )
+
+
+def _other_lines(content: bytes) -> list[bytes]:
+    return [line for line in content.splitlines() if not line.isascii()]
+
+
+def _sample(content: bytes) -> bytes:
+    return b"\n".join(_other_lines(content))[:_SAMPLE_BYTES]
+
+
+def _is_partly_utf8(content: bytes) -> bool:
+    return _is_mostly_utf8(_sample(content)) or any(map(_is_east_asian_utf8, _other_lines(content)))
 
 
 def _readings(content: bytes, encodings: tuple[str, ...]) -> dict[str, str]:
@@ -160,20 +189,26 @@ def _is_east_asian_utf8(line: bytes) -> bool:
 def _describe(content: bytes, name: str, at: int) -> str:
     line = content.count(b"\n", 0, at) + 1
     before = content[max(0, at - 15) : at].decode("utf-8", "ignore").rpartition("\n")[2]
-    return f"{name}, line {line}: the character after {before!r} is not UTF-8 (byte {content[at]:02x})"
+    character = f"the character after {before!r}" if before else "the first character"
+    return f"{name}, line {line}: {character} is not UTF-8 (byte {content[at]:02x})"
 
 
 def _advice(name: str, encodings: dict[str, str]) -> str:
     """Returns the end of the error, given encodings by their previews. Only the user can choose among several."""
     if not encodings:
         return ", and no other encoding fits the whole file; save it as UTF-8"
-    previews = ", or ".join(f"{encoding}, which gives {preview!r}" for preview, encoding in encodings.items())
-    first, *others = encodings.values()
-    condition, encoding = ("with the encoding whose", "ENCODING") if others else ("if that", first)
+    previews, condition, encoding = _choice(encodings)
     return (
         f"; it may be {previews}. Save the file as UTF-8, or {condition} text is right: "
         f"iconv -f {encoding} -t UTF-8 {shlex.quote(name)} > utf8{Path(name).suffix}"
     )
+
+
+def _choice(encodings: dict[str, str]) -> tuple[str, str, str]:
+    """Returns the previews, the words that ask to choose among them, and the encoding for a command."""
+    previews = ", or ".join(f"{encoding}, which gives {preview!r}" for preview, encoding in encodings.items())
+    first, *others = encodings.values()
+    return (previews, "with the encoding whose", "ENCODING") if others else (previews, "if that", first)
 
 
 def _excerpt(text: str) -> str:

@@ -11,12 +11,12 @@ import gzip
 import re
 import zlib
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from stretto.core.logging import logger
 from stretto.errors import DataError
-from stretto.workloads.readers.code_pages import decode_code_page
+from stretto.workloads.readers.code_pages import advice_for_folder, decode_code_page
 
 MOST_BYTES: Final = 1 << 29
 """Largest content of a file, after decompression."""
@@ -86,8 +86,9 @@ def read_texts(paths: Iterable[Path], name: str) -> list[str]:
     for path in paths:
         contents[str(path)] = read_bytes(path)
         check_size(size := size + len(contents[str(path)]), name)
-    known = _decode_together({file: content for file, content in contents.items() if _has_code_page(content)}, name)
-    return [known[file] if file in known else decode(content, file) for file, content in contents.items()]
+    texts = {file: decode(content, file) for file, content in contents.items() if not _has_code_page(content)}
+    texts |= _decode_together({file: content for file, content in contents.items() if file not in texts}, name)
+    return [texts[file] for file in contents]
 
 
 def _has_code_page(content: bytes) -> bool:
@@ -97,17 +98,18 @@ def _has_code_page(content: bytes) -> bool:
 
 
 def _decode_together(contents: Mapping[str, bytes], name: str) -> dict[str, str]:
-    """Returns the texts by their files; none if no encoding is certain for all. Then each file has its own error."""
+    """Returns the texts by their files. If no encoding is certain for all, each file must have a certain one."""
     if len(contents) < 2:
-        return {}
-    try:
+        return {file: decode(content, file) for file, content in contents.items()}
+    with suppress(DataError):
         texts = decode_code_page(b"\n\0\n".join(contents.values()), name, 0).split("\n\0\n")
-    except DataError:
-        logger.warning(
-            "%s: %s are not UTF-8, and no other encoding is certain for all", name, counted(len(contents), "file")
-        )
-        return {}
-    return dict(zip(contents, texts, strict=True))
+        return dict(zip(contents, texts, strict=True))
+    try:
+        return {file: decode(content, file) for file, content in contents.items()}
+    except DataError as e:
+        advice = advice_for_folder(contents.values(), name) or f"they need repairs one by one. {e}"
+        problem = f"{counted(len(contents), 'file')} are not UTF-8, such as {next(iter(contents))}"
+        raise DataError(f"{name}: {problem}; {advice}") from e
 
 
 def decode(content: bytes, name: str) -> str:
