@@ -1,8 +1,8 @@
 """File systems for checkpoints: a folder, or whatever fsspec supports (``memory://``, ``s3://``, ``gs://``, …).
 
 In a folder a file appears complete or not at all: it is written under another name, flushed to disk, and renamed. Other
-file systems store each file in one operation. Some show a file while it is being written, so the last file of a
-checkpoint contains a checksum of itself.
+file systems, and mounted buckets that cannot rename, store each file in one operation. Some show a file while it is
+being written, so the last file of a checkpoint contains a checksum of itself.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import IO, Any, Final, Protocol, TypeAlias
 
@@ -25,6 +25,8 @@ from stretto.core.redaction import redact
 from stretto.errors import DataError, UsageError
 
 Chunks: TypeAlias = Iterable[bytes | memoryview]
+_UNSUPPORTED: Final = (errno.ENOSYS, errno.EOPNOTSUPP, errno.EXDEV)
+_COPY_BYTES: Final = 1 << 20
 
 
 class FileSystem(Protocol):
@@ -84,6 +86,7 @@ class LocalFolder:
 
     def __init__(self, root: Path) -> None:
         self.root = root
+        self._can_rename = True
 
     def __str__(self) -> str:
         return str(self.root)
@@ -104,20 +107,28 @@ class LocalFolder:
 
     def write(self, path: str, chunks: Chunks) -> int:
         target = self.root / path
-        unfinished = target.with_name(f".{target.name}.new")
         with _translate_errors("write", f"{target}"):
+            target.parent.mkdir(parents=True, exist_ok=True)
+            size = self._write_and_rename(target, chunks) if self._can_rename else _write_file(target, chunks)
+            self._sync_folders(target.parent)
+            return size
+
+    def _write_and_rename(self, target: Path, chunks: Chunks) -> int:
+        unfinished = target.with_name(f".{target.name}.new")
+        try:
+            size = _write_file(unfinished, chunks)
             try:
-                target.parent.mkdir(parents=True, exist_ok=True)
-                with unfinished.open("wb") as file:
-                    size = sum(file.write(c) for c in chunks)
-                    file.flush()
-                    os.fsync(file.fileno())
                 unfinished.replace(target)
-                self._sync_folders(target.parent)
-                return size
-            finally:
-                with suppress(OSError):
-                    unfinished.unlink()
+            except OSError as e:
+                if e.errno not in _UNSUPPORTED:
+                    raise
+                self._can_rename = False
+                with unfinished.open("rb") as file:
+                    _write_file(target, iter(partial(file.read, _COPY_BYTES), b""))
+            return size
+        finally:
+            with suppress(OSError):
+                unfinished.unlink()
 
     def duplicate(self, source: str, path: str) -> None:
         with _translate_errors("write", f"{self.root / path}"):
@@ -169,6 +180,14 @@ class LocalFolder:
                     os.close(fd)
             if at == self.root.parent:
                 return
+
+
+def _write_file(path: Path, chunks: Chunks) -> int:
+    with path.open("wb") as file:
+        size = sum(file.write(c) for c in chunks)
+        file.flush()
+        os.fsync(file.fileno())
+    return size
 
 
 class RemoteStore:

@@ -28,12 +28,14 @@ def write_tensors(
     tensors: Mapping[str, Tensor],
     metadata: Mapping[str, str],
     *,
-    before_sync: Callable[[], None] | None = None,
+    before_sync: Callable[[Path], None] | None = None,
+    amend: Callable[[], Mapping[str, str]] | None = None,
 ) -> None:
     """Writes a file, which appears when it is complete.
 
     Args:
-        before_sync: if given, that holds after a power cut too. It is called once the tensors are read.
+        before_sync: if given, that holds after a power cut too. It gets the complete file under its former name.
+        amend: returns entries of the metadata once the tensors are written. Each replaces one of the same length.
 
     Raises:
         OSError: it cannot be written.
@@ -53,9 +55,13 @@ def write_tensors(
             file.write(len(text).to_bytes(8, "little") + text)
             for _, x in ordered:
                 file.write(as_bytes(x))
+            if amend is not None:
+                header["__metadata__"] |= amend()
+                file.seek(8)
+                file.write(json.dumps(header).encode())
             if before_sync is not None:
                 file.flush()
-                before_sync()
+                before_sync(Path(temporary))
                 os.fsync(file.fileno())
         os.replace(temporary, path)
     except BaseException:

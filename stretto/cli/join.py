@@ -7,6 +7,7 @@ import math
 import os
 import secrets
 import shutil
+import signal
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -21,6 +22,7 @@ from stretto.cli import _event_logs, _options, _runs_on_hosts
 from stretto.cli._runs_on_hosts import say
 from stretto.core.command_secrets import check_filled_in, hide_secrets
 from stretto.core.linux import usable_cores
+from stretto.core.signals import FOR_SCRIPTS, do_nothing
 from stretto.errors import UsageError
 from stretto.hooks.data.choice import check_choice
 from stretto.hooks.settings import ALLREDUCE, ALLREDUCE_BY_BITS, Options
@@ -243,6 +245,8 @@ def join(invitation: str | None, **given: Any) -> None:
     INVITATION contains the secret of the run. It may also be the path of a file, or be in STRETTO_INVITATION.
     In COMMAND, {machine} and {machines} are replaced by the number of the machine, from 0, and by their count.
     """
+    for number in FOR_SCRIPTS:
+        signal.signal(number, do_nothing)
     given["invitation"] = invitation
     given["resume"] |= given["resume_from"] is not None
     if not any(given[name] for name in _OPTIONS_OF_WAY) and invitations.VARIABLE in os.environ:

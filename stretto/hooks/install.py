@@ -25,7 +25,7 @@ from .encoding import decode, encode
 from .files.guard import guard_for
 from .files.processes import CommandProcess, process_for
 from .frameworks.foreign_optimizers import is_foreign
-from .intercept import points
+from .intercept import bystanders, points
 from .intercept.dispatch import set_unused
 from .intercept.store_port import replace_store_ports
 from .intercept.transparency import hide_hooks
@@ -86,6 +86,7 @@ def install() -> None:
         event.set(Feature.RANK, on_optimizer)
     _follow_objects(data, modules, schedules)
     hide_hooks()
+    bystanders.install()
     rank.install()
     resumption = None if process is None else Resumption(rank, data, modules, process)
     _install_features(rank, data, modules, settings, resumption)

@@ -571,7 +571,8 @@ class Supervisor:
             if self._stop_notice and not self._is_ending:
                 self._print(self._stop_notice)
             self.stop(number)
-        elif number == signal.SIGINT or now - self._signaled_at > SAME_SIGNAL_SECONDS:
+        elif number == signal.SIGINT or (now - self._signaled_at > SAME_SIGNAL_SECONDS and not self._runs_commands):
+            # (a scheduler may send SIGTERM to one process after the other, and again at the time limit)
             self._kill_at = now
 
     def _begin_to_end(self, seconds: float) -> None:

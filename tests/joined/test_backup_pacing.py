@@ -20,13 +20,13 @@ HOUR = 3600
 class Laptop:
     """Drives the real keeper as a launcher does. It is also its store, of files that have only a size."""
 
-    def __init__(self, *, mbits=20, limit=BACKUP_LIMIT, outage=(0, 0), step=5):
+    def __init__(self, *, mbits=20, limit=BACKUP_LIMIT, outage=(0, 0), step=5, estimate_save=None):
         self.step = step
         self.rate = 0.95 * mbits * 1e6 / 8  # (the rest is for headers)
         self.outage = outage
         self.now = 0.0
         self.said = []
-        self.keeper = BackupKeeper("here", limit, lambda x: self.said.append(str(x)), lambda: self.now)
+        self.keeper = BackupKeeper("here", limit, lambda x: self.said.append(str(x)), lambda: self.now, estimate_save)
         self.arrivals = []
         self.stored = set()
 
@@ -85,7 +85,7 @@ class Laptop:
     def find_missing(self, backup):
         return [entry for digest, entry in backup.files.items() if digest not in self.stored]
 
-    def add(self, backup, read):
+    def add(self, backup, read, *, in_parallel):
         for entry in self.find_missing(backup):
             list(read(entry))
             self.stored.add(entry.digest)
@@ -107,7 +107,7 @@ def test_at_most_half_an_hour_is_at_risk_for_a_day_within_the_default_limit(mbit
     print(f"{laptop.minutes_at_risk:.1f} minutes at risk, {laptop.find().traffic / 24e9:.1f} GB an hour")
     assert laptop.minutes_at_risk <= 30 and not laptop.warnings
     assert all(backup.traffic <= BACKUP_LIMIT * 1e9 * (at / HOUR + 1) for at, backup in laptop.arrivals)
-    assert laptop.said[0].startswith("the next backup takes 1,229.5 MB. If the link keeps up, expect about 15 minutes")
+    assert laptop.said[0].startswith("a loss without warning would cost the work of about 15 minutes")
 
 
 @pytest.mark.parametrize("begin", range(HOUR, HOUR + 1000, 200))
@@ -123,3 +123,24 @@ def test_an_old_backup_causes_a_warning_with_its_reason_at_most_every_half_hour(
     laptop = Laptop(**trouble).run(2.5 * HOUR)
     warnings = laptop.warnings
     assert 0 < len(warnings) <= laptop.now / 1800 and "30 minutes" in warnings[0] and reason in warnings[0]
+
+
+def test_the_limit_holds_back_neither_the_first_backup_nor_a_last_one():
+    laptop = Laptop(mbits=1000, limit=0.1).run(HOUR)
+    assert [at < 120 for at, _ in laptop.arrivals] == [True]
+    last = Backup(**laptop.take(), wall=laptop.now)
+    assert laptop.keeper.write(laptop, last, laptop.read, is_last=True, may_prune=lambda: False)
+
+
+@pytest.mark.parametrize(("mbits", "save", "warnings"), [(1000, 5, 0), (1000, 25, 1), (100, 5, 1)])
+def test_a_host_warns_once_if_its_last_backup_would_take_over_half_a_minute(mbits, save, warnings):
+    laptop = Laptop(mbits=mbits, estimate_save=lambda: save).run(HOUR)
+    assert sum(line.startswith("a last backup would take about") for line in laptop.said) == warnings
+
+
+def test_a_regular_backup_that_has_just_begun_gives_way_to_a_last_one():
+    laptop = Laptop()
+    laptop.keeper.is_superseded = True
+    regular = Backup(**laptop.take(), wall=(begun := laptop.now))
+    assert not laptop.keeper.write(laptop, regular, laptop.read, is_last=False, may_prune=lambda: False)
+    assert laptop.now < begun + 10 and not laptop.arrivals

@@ -1,5 +1,6 @@
 """A backup is whole or absent, has what a resume needs, and stays within its traffic."""
 
+import hashlib
 import json
 import math
 import os
@@ -67,7 +68,9 @@ class Leader:
         )
         header = replace(header, history=history, state=replace(header.state, global_step=step))
         header = replace(header, optimizer=[], config=replace(header.config, division=self.division))
-        text = json.dumps({"__metadata__": {"header": encode_header(header).decode()}}).encode()
+        encoded = encode_header(header)
+        metadata = {"header": encoded.decode(), "checksum": hashlib.blake2b(encoded).hexdigest()[:64]}
+        text = json.dumps({"__metadata__": metadata}).encode()
         self.place.saved_state.write_bytes(len(text).to_bytes(8, "little") + text)
 
     def back_up(self, meanwhile=lambda: None, *, is_last=False, budget=math.inf, breaks_after=None):
@@ -354,7 +357,8 @@ def test_a_bucket_with_several_such_runs_resumes_none_unless_one_continues_the_o
 @pytest.mark.parametrize(("leaders", "is_written"), [((0, None), True), ((0, 1, None), False)])
 def test_after_all_scripts_have_failed_the_last_leader_writes_a_last_backup(leader, leaders, is_written):
     leader.save(1)
-    backup = MachineBackup(replace(leader.launch, is_invited=True), SimpleNamespace(script=None), leader.place)
+    host = SimpleNamespace(script=None, continuation=SimpleNamespace(is_rewound=False))
+    backup = MachineBackup(replace(leader.launch, is_invited=True), host, leader.place)
     for machine in leaders:
         backup.follow(machine, 0)
     backup.close(saves=True)

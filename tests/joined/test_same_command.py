@@ -102,7 +102,7 @@ def test_a_job_on_the_same_disk_keeps_its_run_while_it_lives(job):
 
 def test_a_job_elsewhere_keeps_its_run_until_its_heartbeat_ends(job, join, monkeypatch):
     def beat(_=None):
-        presence.write_heartbeat(bucket, "run-0", "0")
+        presence.write_heartbeat(presence.connect(bucket), "run-0", "0")
 
     bucket = job(moves=True).bucket
     beat()
@@ -116,7 +116,8 @@ def test_a_job_elsewhere_keeps_its_run_until_its_heartbeat_ends(job, join, monke
 @pytest.mark.parametrize("fate", ["was stopped", "has finished"])
 def test_a_run_that_ends_while_a_job_waits_for_it_is_left(job, monkeypatch, fate):
     def end(*_):
-        presence.write_label(run, launch_of(run), is_stopped=fate == "was stopped")
+        bucket = presence.connect(launch_of(run).bucket)
+        presence.write_label(bucket, run, launch_of(run), is_stopped=fate == "was stopped")
         BucketUpkeep(launch_of(run), run.name).close(is_finished=fate == "has finished")
         return False
 

@@ -267,7 +267,7 @@ class RunFiles:
         """The script is going to repeat what it has written after the save. What others have written returns."""
         journal = self._journal
         for path, place in self._list_hidden().items():
-            if path in in_use or self._is_shared(path):
+            if self._is_shared(path) or (path in in_use and path not in journal.written):
                 self._archive(place)
             elif path in journal.written:
                 move_file(place, self._later / path.relative_to("/"))
@@ -277,9 +277,9 @@ class RunFiles:
                     self._place_of(path).rmdir()
 
     def _archive(self, file: Path) -> None:
-        config = self._journal.config
+        """The output itself must stay as the script has it."""
         moment = time.strftime("%Y%m%d-%H%M%S", time.localtime(file.lstat().st_mtime))
-        move_file(file, Path(config.output or config.project, ARCHIVE, moment, file.name))
+        move_file(file, self._journal.folder.parent / ARCHIVE / moment / file.name)
 
     def _drop_repeated(self, describe: Callable[[str], str] = str) -> None:
         repeated = {describe(str(path)) for path in self._journal.replayed}

@@ -136,7 +136,7 @@ class AdapterContext:
     @property
     def must_ignore_notice(self) -> bool:
         """Whether a signal may have asked for such a checkpoint."""
-        return self.rank.leader.has_notice and self.lacks_weights
+        return self.rank.leader.signals.has_notice and self.lacks_weights
 
     def save_if_true(self, save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         return None if self.must_ignore_notice else save(*args, **kwargs)

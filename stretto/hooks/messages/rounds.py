@@ -33,10 +33,22 @@ HAS_FALSE_PAST: Final = 6
 """Whether the script has fast-forwarded, and has not got all that it knew before."""
 AWAITED_SUM: Final = 7
 """The number of the all-reduce whose result the rank has yet to read. Other copies on its host look here."""
-IS_SYNC_WANTED: Final = 8
-"""Whether a rank that trains alone should come to a sync point after its present step."""
+# Two numbers that the machine process or any rank may set: whether a save is wanted now, and whether it is the last.
+IS_SAVE_WANTED: Final = 8
+IS_LAST_SAVE: Final = 9
+SYNC_STEP: Final = 10
+"""The step after which several ranks that train alone come to the sync point for that save. Rank 0 chooses it."""
+LAST_SAVES: Final = 11
+"""Counts the last saves for which the machine process has got the state."""
+IS_ENDING: Final = 12
+"""Whether the machine process has asked the command to end."""
+ENDS_BY_DEFAULT: Final = 13
+"""Whether the script has no handler of its own for SIGTERM."""
 CHECKSUMS: Final = range(128, HEADER_BYTES // 8)
 """A number for each rank: the checksum of the model with which it has ended, or 0."""
+
+HOLD_SECONDS: Final = 10.0
+"""How long a stop waits for the end of a step. A preemption may give half a minute, and the backup needs some of it."""
 
 LOOP_TENSOR: Final = "tensor of the loop: "
 """Begins the names of ``script/history/loop_tensors.py``, which travel and are saved like optimizer state."""

@@ -426,7 +426,8 @@ class Rank:
             self._schedule_states.add_scheduler(scheduler, is_new=False)
         self.own_state.after_step(is_repeating=self._data.is_repeating)
         points.AFTER_UPDATE.fire()
-        if controller.training.is_alone and self._connection.pop_sync_request():
+        self.leader.signals.watch(self._connection)
+        if controller.training.is_alone and self._connection.is_save_due(controller.counter.global_step):
             controller.syncs.request_sync()
         if controller.syncs.is_due:
             self._sync(self._model)
@@ -570,6 +571,7 @@ class Rank:
         else:
             self._data.on_sync(orders.data, orders.shortfall)
             self.own_state.after_sync(is_in_step=not before_save, has_checkpoint=self._has_loaded_state)
+        self.leader.signals.after_sync()
 
     def _describe(self, *, is_in_step: bool) -> Arrival:
         controller = self._controller

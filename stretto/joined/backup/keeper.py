@@ -10,15 +10,20 @@ from typing import Final
 from msgspec.structs import replace
 
 from stretto.core.user_messages import Detail
-from stretto.joined.backup.pacing import MAX_AGE, Pacing
+from stretto.joined.backup.pacing import GRACE_SECONDS, MAX_AGE, Pacing
 from stretto.joined.backup.store import Backup, BackupStore, ReadFile
 from stretto.joined.files.output_files import megabytes
 from stretto.joined.files.output_folder import FolderEntry
 
 _QUIET_SECONDS: Final = 600.0
+_MEASURING_SECONDS: Final = 10.0
 _MAX_GAPS: Final = 10
 _SILENT_FAILURES: Final = 2
 """An attempt also fails when the leader is lost, or when the script replaces a file."""
+
+
+class _Superseded(BaseException):
+    """Ends a copy. A store would report an ``Exception`` as its own failure."""
 
 
 class BackupKeeper:
@@ -26,15 +31,25 @@ class BackupKeeper:
 
     Args:
         where: the place, as words for the user.
-        limit: in gigabytes an hour.
+        limit: in gigabytes an hour. It does not hold for the first backup, nor for a last one.
+        estimate_save: returns the seconds of a save, if the host itself writes a last backup at a preemption.
 
     Attributes:
         pacing: says when to call :meth:`write`.
+        is_superseded: whether a last backup waits. A regular one that is less than half done then gives way.
     """
 
     def __init__(
-        self, where: str, limit: float, say: Callable[[Detail | str], None], now: Callable[[], float] = time.monotonic
+        self,
+        where: str,
+        limit: float,
+        say: Callable[[Detail | str], None],
+        now: Callable[[], float] = time.monotonic,
+        estimate_save: Callable[[], float] | None = None,
     ) -> None:
+        self._estimate_save = estimate_save
+        self._is_on_host = estimate_save is not None
+        self.is_superseded = False
         self._where = where
         self._limit = limit
         self._say = say
@@ -82,20 +97,24 @@ class BackupKeeper:
     ) -> bool:
         """Return whether the store has got the backup."""
         previous = store.find()
-        if previous is not None and is_last and backup.worth < previous.worth:
+        has_begun_again = previous is not None and backup.global_step < previous.global_step
+        if previous is not None and backup.worth < previous.worth and (is_last or has_begun_again):
             return False
         size = sum(entry.size for entry in store.find_missing(backup))
         backup = replace(backup, traffic=(previous.traffic if previous else 0) + self._sent + size)
         if not is_last:
             self._announce(size)
-        can_afford = self._can_afford(backup, size, is_last=is_last)
+        can_afford = previous is None or is_last or self._can_afford(backup, size)
         if previous is not None:
             self._safe_at = self._now() - previous.age_at(backup.wall)
         if not can_afford:
             return False
         if self._failures and may_prune():
             store.prune(backup)
-        self._copy(store, backup, read, size)
+        try:
+            self._copy(store, backup, read, size, is_last=is_last)
+        except _Superseded:
+            return False
         if may_prune():
             store.prune()
         self._tell(backup, is_last=is_last)
@@ -106,29 +125,38 @@ class BackupKeeper:
         if not self._announced or size > max(2 * self._announced, self.pacing.budget):
             self._announced = max(1, size)
             least, greatest = self.pacing.intervals(size)
-            interval = f"{least:.0f} seconds" if least < 60 else minutes(least)
-            later = f", and up to {minutes(greatest)} in a long run" if greatest > least + 60 else ""
+            later = f", and of up to {minutes(greatest)} in a long run" if greatest > least + 60 else ""
+            work = f"{least:.0f} seconds" if least < 60 else minutes(least)
             text = (
-                f"the next backup takes {megabytes(size)}. If the link keeps up, expect about {interval} between "
-                f"backups{later}; --backup-limit allows {self._limit:g} GB an hour"
+                f"a loss without warning would cost the work of about {work}{later}, if the link keeps up. A backup "
+                f"takes {megabytes(size)}, and --backup-limit allows {self._limit:g} GB an hour"
             )
-            self._say(text if least > MAX_AGE else Detail(text))
+            self._say(text if least > MAX_AGE or self._is_on_host else Detail(text))
 
-    def _can_afford(self, backup: Backup, size: int, *, is_last: bool) -> bool:
-        wait = self.pacing.time_to_afford(backup, is_last=is_last)
+    def _check_grace(self, copy_seconds: float) -> None:
+        if self._estimate_save is not None and (seconds := self._estimate_save() + copy_seconds) > GRACE_SECONDS:
+            self._estimate_save = None
+            self._say(
+                f"a last backup would take about {seconds:.0f} s, but some providers give only {GRACE_SECONDS:g} s "
+                "after their notice. A preemption would then cost the work since the backup before. Choose a bucket "
+                "nearer to this machine, or a higher --backup-limit"
+            )
+
+    def _can_afford(self, backup: Backup, size: int) -> bool:
+        wait = self.pacing.time_to_afford(backup)
         limit = f"--backup-limit allows {self._limit:g} GB an hour"
         if wait > 0:
             self._obstacle = f"the next backup takes {megabytes(size)}, and {limit}"
             self.pacing.pause(wait)
-            if is_last or backup.number == 1 or wait > MAX_AGE:
+            if wait > MAX_AGE:
                 self._has_warned = True
-                fate = "is left out" if is_last else f"waits for {minutes(wait)}"
                 self._say(
-                    f"the next backup takes {megabytes(size)}, so it {fate}, and new work is only on the hosts. {limit}"
+                    f"the next backup takes {megabytes(size)}, so it waits for {minutes(wait)}, and new work is only "
+                    f"on the hosts. {limit}"
                 )
         return wait <= 0
 
-    def _copy(self, store: BackupStore, backup: Backup, read: ReadFile, size: int) -> None:
+    def _copy(self, store: BackupStore, backup: Backup, read: ReadFile, size: int, *, is_last: bool) -> None:
         def count(entry: FolderEntry) -> Iterator[bytes]:
             for chunk in read(entry):
                 self._sent += len(chunk)
@@ -136,22 +164,28 @@ class BackupKeeper:
                     f"{megabytes(self._sent - before)} of the next backup's {megabytes(size)} have arrived. A faster "
                     "link, as to a bucket with --backup URL, or a higher --backup-limit would help"
                 )
+                if self.is_superseded and not is_last and 2 * (self._sent - before) < size:
+                    raise _Superseded
+                if self._now() > begun + _MEASURING_SECONDS and not is_last:
+                    self._check_grace((self._now() - begun) * backup.state.size / (self._sent - before))
                 yield chunk
 
         begun = self._now()
         before = self._sent
-        store.add(backup, count)
+        store.add(backup, count, in_parallel=is_last and self._is_on_host)
         self._safe_at = begun - backup.age_at(backup.wall)
         self.pacing.on_copy(
             size, self._now() - begun, size=max(self._sent, backup.state.size), age=self._now() - self._safe_at
         )
+        if size >= backup.state.size and not is_last:
+            self._check_grace((self._now() - begun) * backup.state.size / size)
         self._wait_for_limit(backup, min(self._sent, backup.state.size))
         self._sent = 0
         self._failures = 0
 
     def _wait_for_limit(self, backup: Backup, next_size: int) -> None:
         """The leader should not save for a backup that would have to wait."""
-        wait = self.pacing.time_to_afford(backup, is_last=False) + self.pacing.time_to_earn(next_size)
+        wait = self.pacing.time_to_afford(backup) + self.pacing.time_to_earn(next_size)
         self.pacing.pause(wait)
         self._obstacle = f"--backup-limit allows {self._limit:g} GB an hour" if wait > 0 else ""
 

@@ -13,6 +13,8 @@ from stretto.joined.backup.store import Backup
 
 MAX_AGE: Final = 1800.0
 """The seconds of work that may be at risk without a warning."""
+GRACE_SECONDS: Final = 30.0
+"""Some providers give no more between their notice and the end of a machine."""
 _TARGET_AGE: Final = 1440.0
 """The rest is for an interruption, or for a link that gets slower."""
 _HOUR: Final = 3600.0
@@ -47,6 +49,10 @@ class Pacing:
         """The bytes of the largest backup that keeps the target: a third of it for the copy, the rest between two."""
         return min(self._link_rate, 2 * self._allowed_rate) * _TARGET_AGE / 3
 
+    def find_budget(self, *, is_last: bool) -> float:
+        """Return the bytes beyond which a backup leaves out periodic checkpoints."""
+        return min(self.budget, self._link_rate * GRACE_SECONDS / 2) if is_last else self.budget
+
     def pause(self, at_least: float = 0.0) -> None:
         """Call it after any attempt. One that has brought no backup is repeated soon."""
         usual = min(_MAX_RETRY_SECONDS, max(_MIN_SECONDS, _AT_RISK * (self._now() - self._begun)))
@@ -74,9 +80,8 @@ class Pacing:
         """Return the seconds in which the limit allows this many bytes."""
         return size / self._allowed_rate
 
-    def time_to_afford(self, backup: Backup, *, is_last: bool) -> float:
-        """The last backup may take the traffic of a further hour."""
-        earned = max(self._now() - self._begun, backup.wall - backup.begun) + _HOUR * (1 + is_last)
+    def time_to_afford(self, backup: Backup) -> float:
+        earned = max(self._now() - self._begun, backup.wall - backup.begun) + _HOUR
         return self.time_to_earn(backup.traffic) - earned
 
     def intervals(self, size: int) -> tuple[float, float]:

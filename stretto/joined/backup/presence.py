@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import cached_property
 from typing import Final, TypeVar
 
 import msgspec
@@ -79,7 +80,7 @@ def in_time(request: Callable[[], _T]) -> _T:
 
 def read_labels(url: str) -> Iterator[tuple[str, Label]]:
     """Yield the runs of one machine in a bucket, with their names."""
-    system = in_time(lambda: open_file_system(url))
+    system = connect(url)
     for name in in_time(lambda: list_runs(url)):
         try:
             if content := _read(system, f"{name}/{_LABEL}"):
@@ -88,7 +89,12 @@ def read_labels(url: str) -> Iterator[tuple[str, Label]]:
             logger.warning(f"the label of {name} in the bucket is damaged, so only --resume-from continues that run")
 
 
-def write_label(run: Run, launch: Launch, *, is_stopped: bool = False) -> None:
+def connect(url: str) -> FileSystem:
+    """Return a client. Each new one looks up its credentials, and opens a connection."""
+    return in_time(lambda: open_file_system(url))
+
+
+def write_label(system: FileSystem, run: Run, launch: Launch, *, is_stopped: bool = False) -> None:
     label = Label(
         command=hash_command(launch.command, run.name),
         options=launch.options,
@@ -98,20 +104,20 @@ def write_label(run: Run, launch: Launch, *, is_stopped: bool = False) -> None:
         is_stopped=is_stopped,
         task=launch.task,
     )
-    _write(launch.bucket, f"{run.name}/{_LABEL}", msgspec.json.encode(label))
+    _write(system, f"{run.name}/{_LABEL}", msgspec.json.encode(label))
 
 
-def withdraw_label(url: str, run: str) -> None:
-    _write(url, f"{run}/{_LABEL}", b"")
+def withdraw_label(system: FileSystem, run: str) -> None:
+    _write(system, f"{run}/{_LABEL}", b"")
 
 
-def write_heartbeat(url: str, run: str, who: str) -> None:
-    _write(url, f"{run}/{_ALIVE}{who}", repr(time.time()).encode())
+def write_heartbeat(system: FileSystem, run: str, who: str) -> None:
+    _write(system, f"{run}/{_ALIVE}{who}", repr(time.time()).encode())
 
 
 def is_alive(url: str, run: str, on_wait: Callable[[], None]) -> bool:
     """Return whether a process of the run renews its heartbeat."""
-    system = in_time(lambda: open_file_system(f"{url}/{run}"))
+    system = connect(f"{url}/{run}")
     if first := _read_heartbeats(system):
         on_wait()
     latest = first
@@ -146,8 +152,8 @@ def _read(system: FileSystem, path: str) -> bytes:
     return in_time(read)
 
 
-def _write(url: str, path: str, content: bytes) -> None:
-    in_time(lambda: open_file_system(url).write(path, [content]))
+def _write(system: FileSystem, path: str, content: bytes) -> None:
+    in_time(lambda: system.write(path, [content]))
 
 
 class Presence:
@@ -169,6 +175,10 @@ class Presence:
         if launch.bucket and launch.machines == 1:
             self._thread.start()
 
+    @cached_property
+    def _system(self) -> FileSystem:
+        return connect(self._launch.bucket)
+
     def close(self) -> None:
         """Any thread may call it."""
         self._closed.set()
@@ -183,11 +193,11 @@ class Presence:
         with suppress(StrettoError):  # (the launcher and the machine process may write it at the same time)
             self._write_label()
         with suppress(StrettoError):
-            _write(self._launch.bucket, f"{self._place.name}/{_ALIVE}{self._who}", b"")
+            _write(self._system, f"{self._place.name}/{_ALIVE}{self._who}", b"")
 
     def _beat(self) -> None:
         try:
-            write_heartbeat(self._launch.bucket, self._place.name, self._who)
+            write_heartbeat(self._system, self._place.name, self._who)
             if not self._has_label:
                 self._write_label()
             self._failures = 0
@@ -199,5 +209,6 @@ class Presence:
     def _write_label(self) -> None:
         """A machine that was added may have another command, and may leave while the run goes on."""
         if self._place.path.name == "0" and (run := self._place.load()) is not None:
-            write_label(run, self._launch, is_stopped=run.is_stopped_by_user or self._place.had_ctrl_c)
+            is_stopped = run.is_stopped_by_user or self._place.had_ctrl_c
+            write_label(self._system, run, self._launch, is_stopped=is_stopped)
         self._has_label = True

@@ -20,13 +20,13 @@ from msgspec.structs import replace
 from stretto.joined.backup.lost_files import find_lost
 from stretto.joined.backup.outgoing import Outgoing
 from stretto.joined.backup.selection import Selection
-from stretto.joined.backup.store import Backup, hash_command
+from stretto.joined.backup.store import STATE_DIGEST, Backup, hash_command
 from stretto.joined.files.output_files import Look, look_at_all, look_between_checkpoints, name_some
 from stretto.joined.files.output_folder import FolderEntry, describe_entry, read_chunks
 from stretto.joined.launch import Launch
 from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.resuming import is_at_end
-from stretto.joined.saved.header import Header, read_header
+from stretto.joined.saved.header import Header, read_checksum, read_header
 from stretto.launch.hosts.run_folder import RunFolder
 
 _POLL_SECONDS: Final = 0.1
@@ -91,6 +91,7 @@ class BackupSource:
     Args:
         previous: the backup that the store has.
         has_secret: finds the files that must be left out.
+        state: a file with a later state than the saved one.
     """
 
     def __init__(
@@ -99,7 +100,9 @@ class BackupSource:
         place: RunFolder,
         previous: Backup | None,
         has_secret: Callable[[Look], bool] = lambda _: False,
+        state: Path | None = None,
     ) -> None:
+        self._state = state or place.saved_state
         self._launch = launch
         self._place = place
         self._host = int(place.path.name)
@@ -133,7 +136,7 @@ class BackupSource:
         Raises:
             OSError: a file has changed meanwhile.
         """
-        if not self._place.has_saved_state or StepNote(self._place).read_last() is None:
+        if not self._state.exists() or StepNote(self._place).read_last() is None:
             return None
         number = self._previous.number + 1 if self._previous else 1
         if not is_last and (found := self._outgoing.find(number)):
@@ -156,7 +159,7 @@ class BackupSource:
 
     def _wait_for_recent_state(self) -> None:
         """A save of a large model delays the training, so the regular ones are rare."""
-        saved = self._place.saved_state.stat().st_mtime
+        saved = self._state.stat().st_mtime
         note = StepNote(self._place)
         if (note.read() or 0.0) <= saved or time.time() - saved < _RECENT_SECONDS:
             return
@@ -168,12 +171,13 @@ class BackupSource:
 
     def _take_new(self, number: int, budget: float) -> Backup:
         """The files may be later than the state."""
-        path = self._hold(self._place.saved_state)
+        path = self._hold(self._state)
         status = path.stat()
         header = read_header(path)
         output = self._take_output(header, budget - status.st_size)
         look = Look(b"the saved state", path, status.st_mode, status.st_size, status.st_mtime_ns)
-        state = self._describe(self._place.path, look)
+        state = FolderEntry(look.name, look.size, look.modified, look.mode, STATE_DIGEST + read_checksum(path))
+        self._looks[state.digest] = look
         return Backup(
             run=self._place.name,
             number=number,
@@ -199,7 +203,11 @@ class BackupSource:
         """Return the pieces of a large file. One that the store has stays as it is."""
         if self._previous is not None and entry.digest in self._stored:
             return self._previous.pieces.get(entry.digest, [])
-        return _hash_pieces(self._looks[entry.digest]) if entry.size > _PIECE_BYTES else []
+        if entry.size <= _PIECE_BYTES:
+            return []
+        if entry.digest.startswith(STATE_DIGEST):
+            return [(f"{entry.digest}.{number}", size) for number, size in enumerate(_list_sizes(entry.size))]
+        return _hash_pieces(self._looks[entry.digest])
 
     def _keep(self, backup: Backup) -> None:
         new = {digest: look for digest, look in self._looks.items() if look.size and digest not in self._stored}
@@ -223,13 +231,14 @@ class BackupSource:
             raise OSError("the host no longer has it")
         look, offset = self._offsets[entry.digest]
         self._outgoing.note_progress()
-        digest = hashlib.sha256()
+        digest = None if entry.digest.startswith(STATE_DIGEST) else hashlib.sha256()
         with look.open() as file:
             file.seek(offset)
             for chunk in read_chunks(file, entry.size):
-                digest.update(chunk)
+                if digest is not None:
+                    digest.update(chunk)
                 yield chunk
-        if digest.hexdigest() != entry.digest:
+        if digest is not None and digest.hexdigest() != entry.digest:
             self._outgoing.clear()
 
     def _hold_largest(self) -> None:
@@ -241,7 +250,8 @@ class BackupSource:
 
     def _take_output(self, header: Header, budget: float) -> list[FolderEntry]:
         if not self._launch.output:
-            self._gaps.append("it has none of the script's files or checkpoints, since the run has no --output")
+            if not header.has_attachments:  # (such a run knows whether there are any, and has said so)
+                self._gaps.append("it has none of the script's files or checkpoints, since the run has no --output")
             return []
         folder = Path(os.path.realpath(os.path.expanduser(self._launch.output_of(header.machine or 0))))
         settled = self._look_between_checkpoints(folder)
@@ -322,7 +332,7 @@ class BackupSource:
 
     def _describe(self, folder: Path, look: Look) -> FolderEntry:
         if (entry := self._find_unchanged(look)) is None:
-            if stat.S_ISREG(look.mode) and folder != self._place.path and self._has_secret(look):
+            if stat.S_ISREG(look.mode) and self._has_secret(look):
                 return FolderEntry(look.name, kind="skipped", reason="it contains a secret")
             entry = describe_entry(folder, look)
         self._looks[entry.digest] = look
@@ -334,11 +344,15 @@ def _replaces_checkpoints(header: Header) -> bool:
     return header.is_complete and division_of(header.config).fast_forwards and not is_at_end(header.state)
 
 
+def _list_sizes(total: int) -> list[int]:
+    length = _PIECE_BYTES * math.ceil(total / (_PIECE_BYTES * _MAX_PIECES))
+    return [min(length, total - offset) for offset in range(0, total, length)]
+
+
 def _hash_pieces(look: Look) -> list[tuple[str, int]]:
-    length = _PIECE_BYTES * math.ceil(look.size / (_PIECE_BYTES * _MAX_PIECES))
     pieces = []
     with look.open() as file:
-        for size in (min(length, look.size - offset) for offset in range(0, look.size, length)):
+        for size in _list_sizes(look.size):
             digest = hashlib.sha256()
             for chunk in read_chunks(file, size):
                 digest.update(chunk)

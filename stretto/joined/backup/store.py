@@ -12,6 +12,8 @@ import hashlib
 import os
 import re
 import secrets
+import threading
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import groupby
@@ -22,7 +24,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from stretto.checkpoint.filesystem import LocalFolder, open_file_system
+from stretto.checkpoint.filesystem import LocalFolder, RemoteStore, open_file_system
 from stretto.checkpoint.retries import StoreFailure
 from stretto.core.decoding import decode_json
 from stretto.errors import DataError
@@ -31,7 +33,10 @@ from stretto.joined.backup.upkeep import remove_unneeded
 from stretto.joined.files.output_folder import FolderEntry, read_chunks
 from stretto.joined.saved.header import Worth
 
+STATE_DIGEST: Final = "state"
+"""Begins the digests that only name a saved state or a piece of it. That has a checksum of its own."""
 _FILES: Final = "files"
+_HELPERS: Final = 3
 _MANIFEST: Final = re.compile(r"\d+-[0-9a-f]+\.json")
 
 ReadFile: TypeAlias = Callable[[FolderEntry], Iterable[bytes]]
@@ -119,12 +124,10 @@ class BackupStore:
 
     def probe(self) -> str:
         """Write something. Return a text that differs between machines if the store is a folder on each one's disk."""
-        if isinstance(self._system, LocalFolder):
-            return self._system.claim("shared")
         name = f"probe-{secrets.token_hex(4)}"
         self._system.write(name, [b"probe"])
         remove_unneeded(self._system, [name])
-        return ""
+        return self._system.claim("shared") if isinstance(self._system, LocalFolder) else ""
 
     def find(self) -> Backup | None:
         """Return the newest whole backup."""
@@ -168,11 +171,28 @@ class BackupStore:
             with self._system.open(f"{_FILES}/{self._names[piece.digest, piece.size]}") as file:
                 yield from _checked(piece, read_chunks(file, piece.size), f"is damaged in {self}")
 
-    def add(self, backup: Backup, read: ReadFile) -> None:
-        """Only the files that the store lacks are read."""
-        for entry in self.find_missing(backup):
-            chunks = _checked(entry, read(entry), "has changed while it was copied")
-            self._system.write(f"{_FILES}/{entry.digest}-{secrets.token_hex(4)}", chunks)
+    def add(self, backup: Backup, read: ReadFile, *, in_parallel: bool = False) -> None:
+        """Only the files that the store lacks are read, ``in_parallel`` if the store allows that too."""
+        missing = deque(self.find_missing(backup))
+        errors: list[BaseException] = []
+
+        def copy() -> None:
+            try:
+                while not errors and (entry := _pop(missing)) is not None:
+                    chunks = _checked(entry, read(entry), "has changed while it was copied")
+                    self._system.write(f"{_FILES}/{entry.digest}-{secrets.token_hex(4)}", chunks)
+            except BaseException as e:
+                errors.append(e)
+
+        is_safe = not isinstance(self._system, RemoteStore) or self._system.fs.async_impl
+        helpers = [threading.Thread(target=copy, daemon=True) for _ in range(_HELPERS * (in_parallel and is_safe))]
+        for helper in helpers:
+            helper.start()
+        copy()
+        for helper in helpers:
+            helper.join()
+        if errors:
+            raise errors[0]
         self._system.write(f"{backup.number}-{secrets.token_hex(4)}.json", [msgspec.json.encode(backup)])
         if self.find_missing(backup):
             raise DataError(f"files in {self} were deleted during the backup")
@@ -193,20 +213,28 @@ class BackupStore:
         remove_unneeded(self._system, [*self._list_manifests(), _FILES])
 
 
+def _pop(entries: deque[FolderEntry]) -> FolderEntry | None:
+    with suppress(IndexError):
+        return entries.popleft()
+    return None
+
+
 def _number_of(manifest: str) -> int:
     return int(manifest.partition("-")[0])
 
 
 def _checked(entry: FolderEntry, chunks: Iterable[bytes], flaw: str) -> Iterator[bytes]:
     """The last chunk is held back until the checksum is known, so that a wrong file never has the right size."""
-    digest = hashlib.sha256()
+    digest = None if entry.digest.startswith(STATE_DIGEST) else hashlib.sha256()
     held = b""
     try:
         for chunk in chunks:
             yield held
-            digest.update(held := chunk)
+            held = chunk
+            if digest is not None:
+                digest.update(chunk)
     except OSError as e:
         raise DataError(f"cannot read {os.fsdecode(entry.path)}: {e}") from e
-    if digest.hexdigest() != entry.digest:
+    if digest is not None and digest.hexdigest() != entry.digest:
         raise DataError(f"{os.fsdecode(entry.path)} {flaw}")
     yield held

@@ -93,11 +93,12 @@ def claim(run: Run) -> bool:
     launch = launch_of(run)
     with suppress(StrettoError):  # (the machine process reports a bucket that fails)
         if launch.bucket:
-            presence.write_heartbeat(launch.bucket, run.name, LAUNCHER)
-            presence.write_label(run, launch)
+            bucket = presence.connect(launch.bucket)
+            presence.write_heartbeat(bucket, run.name, LAUNCHER)
+            presence.write_label(bucket, run, launch)
             labels = presence.read_labels(launch.bucket)
             if any(name != run.name and label.resumes == launch.resumes for name, label in labels):
-                presence.withdraw_label(launch.bucket, run.name)
+                presence.withdraw_label(bucket, run.name)
                 return False
     return True
 

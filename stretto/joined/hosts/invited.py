@@ -202,7 +202,7 @@ def _claim_former_place(request: Request, claims: ExitStack) -> _Place | None:
     """Return the latest place of this command in this working folder that no other terminal has."""
     places = list(_former_places(request))
     for at, place in enumerate(places):
-        if claims.enter_context(place.folder.lock("terminal")):
+        if claims.enter_context(place.folder.lock("terminal")) is not None:
             if request.resumes:
                 earlier = [one.run for one in places[at + 1 :] if one.folder.has_saved_state]
                 check_unambiguous([place.run, *earlier], request.launch.command)
@@ -254,7 +254,7 @@ def _choose_alone(request: Request, former: _Place | None, claims: ExitStack) ->
 def _succeed(request: Request, former: alone.Former, claims: ExitStack) -> _Place | None:
     """Return a run that continues this one, unless another job is quicker."""
     folder = RunFolder(former.name, 0)
-    if folder.path.exists() and not claims.enter_context(folder.lock("terminal")):
+    if folder.path.exists() and claims.enter_context(folder.lock("terminal")) is None:
         return None
     resumed = former.known if former.known is not None and former.known.is_invited else None
     run = _begin(request, continuing(former.name, former.launch, request.launch), resumed).run

@@ -7,6 +7,7 @@ import time
 from contextlib import suppress
 from typing import Final
 
+from stretto.core.signals import FOR_SCRIPTS
 from stretto.errors import ScriptFailed
 from stretto.launch.display import Display
 from stretto.launch.hosts.launcher import PREEMPTION_NOTICE, collect_signals, describe_outcome, forget_closed_terminal
@@ -14,7 +15,7 @@ from stretto.launch.hosts.run_folder import Line, RunFolder
 
 _POLL_SECONDS: Final = 0.1
 _STOP_NOTICE: Final = (
-    "stopping this machine; the command gets the signal (stop again to kill it). To continue later, add --resume"
+    "stopping this machine; the command gets the signal (Ctrl-C again kills it). To continue later, add --resume"
 )
 
 
@@ -33,13 +34,18 @@ class Terminal:
         Raises:
             ScriptFailed: the run has failed, or the supervisor was killed.
         """
-        with collect_signals(signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT) as received:
+        with collect_signals(signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, *FOR_SCRIPTS) as received:
             while self._folder.is_running and not self._folder.read_note("relays"):
+                while received and received[0] == signal.SIGHUP and self._signal is not None:
+                    received.pop(0)  # A scheduler may kill the rest of the job when this process has ended.
+                    forget_closed_terminal()
                 if received and received[0] in (signal.SIGHUP, signal.SIGQUIT):
                     forget_closed_terminal()
                     self._show("stretto: this machine trains on; see stretto status, logs, attach and stop")
                     return 128 + received[0]
-                if received and self._folder.read_note("pid"):
+                if received and received[0] in FOR_SCRIPTS:
+                    self._folder.write_note("warning", str(received.pop(0)))
+                elif received and self._folder.read_note("pid"):
                     self._stop(received.pop(0))
                 self._show_new_lines()
                 self._display.set_bar(self._folder.read_note("bar"))

@@ -12,6 +12,8 @@ from typing import Final
 
 if __name__ == "__main__":
     gc.disable()  # Until main(). The imports leave little garbage, and looking for it would take a fifth of their time.
+    for _number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):  # (the imports take seconds)
+        signal.signal(_number, lambda *_: None)
 
 import torch
 
@@ -24,13 +26,16 @@ from stretto.joined.launch import Launch
 from stretto.joined.machine.adapter import Connection
 from stretto.joined.machine.disk import ThisDisk
 from stretto.joined.machine.driver import make_machine
+from stretto.joined.machine.warnings import pass_on_warnings
 from stretto.joined.protocol.machine import Machine
 from stretto.joined.protocol.start import CommandFailed
+from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder
 from stretto.launch.process_groups import adopt_orphans
 
 _LEAVE_SECONDS: Final = 5.0
 """How long a stopped machine waits for the round in progress, after its command has ended."""
 _BLAME_SECONDS: Final = 30.0
+_STUCK_SECONDS: Final = 5.0
 
 
 class _Stop:
@@ -47,25 +52,25 @@ class _Stop:
 
     def _handle(self, number: int, _: object) -> None:
         self.exit_code = 128 + number
-        if self.rounds is None:
+        if self.rounds is None or self.disk is None:
             sys.exit(self.exit_code)
         self.rounds.is_stopping = True
-        if self.disk is not None:
-            self.disk.is_stopping = True
+        self.disk.is_stopping = True
         self._is_requested.set()
 
     def _watch(self) -> None:
         self._is_requested.wait()
-        assert self.rounds is not None
-        if self.disk is not None:
-            self.disk.wait_for_copy()
-        if (script := self.rounds.script) is not None:
+        assert self.disk is not None
+        self.disk.wait_for_copy()
+        if (script := self.disk.script) is not None:
             script.terminate(self.exit_code - 128)
+            stuck_at = time.monotonic() + _STUCK_SECONDS
             while not script.has_exited:
                 time.sleep(0.1)
+                if self.exit_code == 128 + signal.SIGTERM and time.monotonic() > stuck_at:
+                    script.kill_if_stuck()
         time.sleep(_LEAVE_SECONDS)
-        if self.disk is not None:
-            self.disk.close()
+        self.disk.close()
         os._exit(self.exit_code)
 
 
@@ -106,6 +111,8 @@ def main(launch: Launch) -> int:
     try:
         gpu = None if launch.exchange_gpu is None else _open_gpu(launch.exchange_gpu)
         stop.rounds, stop.disk = make_machine(connection, launch, gpu)
+        if name := os.environ.get(RUN_VARIABLE):
+            pass_on_warnings(RunFolder(name, connection.label), lambda: stop.disk.script if stop.disk else None)
         code = stop.rounds.run()
     except StrettoError as e:
         if isinstance(e, CommandFailed) and e.label != connection.label and not launch.is_invited:

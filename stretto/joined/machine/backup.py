@@ -7,9 +7,11 @@ import re
 import sys
 import threading
 import time
-from collections.abc import Mapping
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import IO, Final, NamedTuple
 
 from stretto.core.logging import logger
 from stretto.core.redaction import redact
@@ -72,7 +74,9 @@ class MachineBackup:
         identity: that of the bucket, after :meth:`find`. See :meth:`BackupStore.probe`.
     """
 
-    def __init__(self, launch: Launch, host: ThisHost, place: RunFolder) -> None:
+    def __init__(
+        self, launch: Launch, host: ThisHost, place: RunFolder, estimate_save: Callable[[], float] = float
+    ) -> None:
         self._launch = launch
         self._host = host
         self._place = place
@@ -81,12 +85,17 @@ class MachineBackup:
         self._leads = False
         self._has_led_last = False
         self._closed = threading.Event()
+        self._is_urgent = threading.Event()
+        self._urgent_states = deque[IO[bytes]](maxlen=1)
         self._saves = False
+        self._store: BackupStore | None = None
+        self._safe_step = -1
+        self._has_named_files = False
         self._former: list[FoundBackup] = []
         self.identity = ""
         self._environ = _load_credentials(launch)
         self._where = f"in {redact(launch.bucket)}"
-        self._keeper = BackupKeeper(self._where, launch.backup_limit, report)
+        self._keeper = BackupKeeper(self._where, launch.backup_limit, report, estimate_save=estimate_save)
         self._upkeep = BucketUpkeep(launch, place.name)
         self._presence = Presence(launch, place, place.path.name, logger.warning)
         self._threads = [threading.Thread(target=self._show_steps, name="stretto steps", daemon=True)]
@@ -101,17 +110,38 @@ class MachineBackup:
         if leader is not None:
             self._has_led_last = self._leads
 
+    def hurry(self, state: Path) -> None:
+        """A signal has announced the end of the job, and this file has its state. Any thread may call it."""
+        with suppress(OSError):
+            self._urgent_states.append(state.open("rb"))  # (it is about to be renamed)
+        self._wake()
+
+    def _wake(self) -> None:
+        self._keeper.is_superseded = True
+        self._is_urgent.set()
+
+    def warn_of_files(self, names: Sequence[str]) -> None:
+        """The script has written these, and the run has no ``--output``."""
+        if names and not self._has_named_files and (self._launch.bucket or self._launch.has_backup_at_home):
+            self._has_named_files = True
+            logger.warning(
+                f"the backup lacks the files that the script writes, such as {min(names)!r}. To keep them, name their "
+                "folder with --output"
+            )
+
     def close(self, *, saves: bool) -> None:
         """Any thread may call it."""
         if self._place.has_saved_state or not saves:
             self._place.remove_backup()
         Outgoing(self._place).clear()
+        is_first = not self._closed.is_set()
         self._saves = saves
         self._closed.set()
+        self._wake()
         for thread in self._threads if saves else self._threads[:1]:
             thread.join(_NOTICE_SECONDS)
-            if thread.is_alive():
-                logger.info("writing a last backup; stop again to skip it")
+            if thread.is_alive() and is_first:
+                logger.info("writing a last backup; Ctrl-C skips it")
             thread.join(_LAST_SECONDS)
             if thread.is_alive():
                 logger.warning(f"the last backup takes over {_LAST_SECONDS:g} s, so the bucket keeps the one before")
@@ -149,12 +179,17 @@ class MachineBackup:
 
     def _search_buckets(self) -> list[FoundBackup]:
         if self._launch.bucket:
-            self.identity = BackupStore.in_bucket(self._launch.bucket, self._place.name).probe()
+            self.identity = self._open_store().probe()
         urls = {self._launch.bucket, *self._launch.former_buckets} - {""}
         stores = (BackupStore.in_bucket(url, run) for run in (self._place.name, *self._launch.resumes) for url in urls)
         found = [FoundBackup(store, backup) for store in stores if (backup := store.find())]
         self._former = [one for one in found if one.backup.run != self._place.name]
         return found[:1]
+
+    def _open_store(self) -> BackupStore:
+        """A new client would look up its credentials and connect again."""
+        self._store = self._store or BackupStore.in_bucket(self._launch.bucket, self._place.name)
+        return self._store
 
     def _show_steps(self) -> None:
         """The steps before the first look and before the script's exit count too. A last backup needs one."""
@@ -173,7 +208,7 @@ class MachineBackup:
                     self._note.write(seen_at)
                 last = step
                 seen_at = now
-            if is_closed or is_rewound or not self._leads or script is None or script.exit_code is not None:
+            if is_closed or is_rewound or not self._leads or script is None or script.is_over:
                 self._note.end()
 
     def _check_age(self) -> None:
@@ -184,22 +219,43 @@ class MachineBackup:
 
     def _keep(self) -> None:
         keeper = self._keeper
-        while not self._closed.wait(_POLL_SECONDS):
-            if keeper.pacing.is_due and self._note.read() is not None and self._place.has_saved_state:
+        while not self._closed.is_set():
+            if self._is_urgent.wait(_POLL_SECONDS):
+                self._is_urgent.clear()
+                self._upload_urgent()
+            elif keeper.pacing.is_due and self._note.read() is not None and self._place.has_saved_state:
                 self._upload(keeper, is_last=False)
                 keeper.pacing.pause()
         self._threads[0].join()
-        if self._saves and self._has_led_last and (backup := self._upload(keeper, is_last=True)) is not None:
+        if self._saves:
+            self._upload_last()
+
+    def _upload_urgent(self) -> None:
+        if self._urgent_states:
+            if self._note.read_last() is None:  # (in the first steps)
+                time.sleep(2 * _POLL_SECONDS)
+            with self._urgent_states.pop() as file:
+                self._upload_last(Path(f"/proc/self/fd/{file.fileno()}"))
+
+    def _upload_last(self, state: Path | None = None) -> None:
+        backup = self._upload(self._keeper, is_last=True, state=state) if self._has_led_last else None
+        if backup is not None and backup.global_step != self._safe_step:
+            self._safe_step = backup.global_step
             logger.info(describe_backup(backup, self._where))
 
-    def _upload(self, keeper: BackupKeeper, *, is_last: bool) -> Backup | None:
+    def _upload(self, keeper: BackupKeeper, *, is_last: bool, state: Path | None = None) -> Backup | None:
         """Return what the bucket has afterward, unless it fails."""
+        keeper.is_superseded = False
+        script = self._host.script
+        was_rewound = self._host.continuation.is_rewound
         run = self._place.load()
         finder = SecretFinder((run.secret, run.invitation) if run else (), self._environ, self._launch.command)
         try:
-            store = BackupStore.in_bucket(self._launch.bucket, self._place.name)
-            with BackupSource(self._launch, self._place, store.find(), finder.has_secret) as source:
-                backup = source.take(keeper.pacing.budget, is_last=is_last)
+            store = self._open_store()
+            with BackupSource(self._launch, self._place, store.find(), finder.has_secret, state) as source:
+                backup = source.take(keeper.pacing.find_budget(is_last=is_last), is_last=is_last)
+                if was_rewound or self._host.continuation.is_rewound or self._host.script is not script:
+                    return None  # A new start of the script has hidden its files.
                 if backup and keeper.write(store, backup, source.read, is_last=is_last, may_prune=self._may_prune):
                     source.release()
                     self._remove_superseded(backup)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import socket
 import subprocess
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache
@@ -15,8 +17,9 @@ from typing import Any, Final
 import psutil
 
 from stretto.core.command_secrets import hide_secrets
-from stretto.core.linux import ignores_signal
+from stretto.core.linux import handles_signal, ignores_signal
 from stretto.core.logging import logger
+from stretto.core.signals import SENT_TO_ALL
 from stretto.core.user_messages import PIPE_VARIABLE
 from stretto.errors import UsageError
 from stretto.hooks.encoding import encode
@@ -29,6 +32,8 @@ from stretto.launch.libraries import with_user_libraries
 
 _STARTUP: Final = Path(__file__).parents[2] / "hooks" / "intercept" / "startup"
 _KILL_SECONDS: Final = 10.0
+_ORPHAN_SECONDS: Final = 30.0
+"""How long the processes of a shell script may outlive it, if a signal from elsewhere has ended that."""
 _STDERR: Final = 2
 _CLEARING_OPTIONS: Final = ("-", "-i", "--ignore-environment")
 
@@ -142,6 +147,7 @@ class Command:
         """The part of the settings that is unique to this start. The hooks change another part."""
         self._terminated: set[int] | None = None
         """After :meth:`terminate`: the processes that have been asked to end."""
+        self._waits_until = math.inf
         # In a dry run, Ctrl-C must not make the script save, and the standard output is for the forecast.
         options: dict[str, Any] = {"start_new_session": True, "stdout": _STDERR} if settings.is_dry_run else {}
         self._earlier_children = psutil.Process().children()
@@ -157,7 +163,11 @@ class Command:
     def exit_code(self) -> int | None:
         """As a shell gives it; None while the command runs."""
         code = self._process.poll()
-        if code is not None and self._terminated is not None and self._terminate_orphans():
+        if code is not None and -code in SENT_TO_ALL and self._terminated is None:  # The script may still save.
+            self._terminated = set()
+            self._waits_until = time.monotonic() + _ORPHAN_SECONDS
+        is_waiting = self._terminated is not None and time.monotonic() < self._waits_until
+        if code is not None and is_waiting and self._terminate_orphans():
             return None
         return code if code is None or code >= 0 else 128 - code
 
@@ -169,10 +179,22 @@ class Command:
         """Ask the command to end, with SIGTERM or SIGINT. It may save a checkpoint first."""
         others = self._find_foreground() if number == signal.SIGINT else []
         self._terminated = {process.pid for process in others}
+        self._waits_until = math.inf
         self._process.send_signal(number)
         for process in others:
             with suppress(psutil.Error):
                 process.send_signal(number)
+
+    def warn(self, number: int) -> None:
+        """Send a signal to the outermost processes that handle it. It would end the others, such as a shell."""
+        with suppress(psutil.Error):
+            found = [psutil.Process(self._process.pid)] if self._process.poll() is None else []
+            for process in found:
+                with suppress(psutil.Error):
+                    if handles_signal(process.pid, number):
+                        process.send_signal(number)
+                    else:
+                        found += process.children()
 
     def _find_foreground(self) -> list[psutil.Process]:
         """Return the descendants that Ctrl-C in a terminal would reach. Shells and wrappers rely on that, and wait."""

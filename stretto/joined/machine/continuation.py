@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import math
 import mmap
 import os
@@ -32,6 +31,7 @@ from stretto.joined.files.output_files import OWN, walk
 from stretto.joined.launch import Launch
 from stretto.joined.machine.earlier_files import find_home, find_root
 from stretto.joined.saved.run import OptimizerState
+from stretto.launch.locks import lock_file
 from stretto.launch.state_folder import state_folder
 
 _JOURNAL: Final = f"{OWN}files-"
@@ -78,6 +78,12 @@ class Continuation:
         """The checksums of the modules and small files that the command has used."""
         used: dict[str, str] = (self._attachments.read(attachments.FILES) or {}).get("used", {})
         return used
+
+    @property
+    def written_files(self) -> list[str]:
+        """The names of the files that the command had written at its last save."""
+        files = (self._attachments.read(attachments.FILES) or {}).get("files", {})
+        return [name for name, one in files.items() if not one["is_folder"]]
 
     @property
     def has_save(self) -> bool:
@@ -144,8 +150,9 @@ class Continuation:
         for folder in own.parent.glob(f"{_JOURNAL}*"):
             if folder.name.startswith(f"{_JOURNAL}{config.seed}-"):
                 continue
-            with suppress(OSError), (folder / "lock").open("ab") as lock:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            with suppress(OSError), lock_file(folder / "lock") as lock:
+                if lock is None:
+                    continue
                 files = _files_of(Journal(replace(config, journal=str(folder))))
                 if not (folder / owner).exists():
                     files.put_back()
@@ -156,8 +163,7 @@ class Continuation:
                     files.close()
         own.mkdir(mode=0o700, exist_ok=True)
         (own / owner).touch()
-        with suppress(OSError):  # (without locks, no other job touches a journal)
-            fcntl.flock(self._lock.enter_context((own / "lock").open("ab")), fcntl.LOCK_EX | fcntl.LOCK_NB)
+        self._lock.enter_context(lock_file(own / "lock"))
         self._journal = Journal(config)
         if self.has_save:
             self.note_save()

@@ -19,6 +19,7 @@ from stretto.core.redaction import redact
 from stretto.core.user_messages import Detail, report
 from stretto.errors import DataError, UsageError
 from stretto.hooks.messages.leader import TrainingHistory
+from stretto.hooks.messages.rounds import HOLD_SECONDS
 from stretto.hooks.shared.checkpoints import list_whole, step_of
 from stretto.joined.launch import Launch
 from stretto.joined.machine.backup import FoundBackup, MachineBackup
@@ -31,6 +32,7 @@ from stretto.joined.machine.model import Model
 from stretto.joined.machine.result import MachineResult
 from stretto.joined.machine.saved_transfer import fetch_saved
 from stretto.joined.machine.saving import Saver, pause_after_save
+from stretto.joined.machine.script import RunningScript
 from stretto.joined.machine.script_state import ScriptState
 from stretto.joined.machine.spare_copies import SpareCopies
 from stretto.joined.protocol.attendance import reach
@@ -53,8 +55,8 @@ from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder, host_folder
 
 _KEEP_SECONDS: Final = 600.0
 """While its script is away, a machine keeps its last complete state this long. Then it saves the weights alone."""
-_STOP_SECONDS: Final = 10.0
-"""A preemption may give only half a minute, and the backup needs some of that."""
+_PATIENT_SECONDS: Final = 3.0
+"""If a stop has waited so long for a step, the copy before is backed up meanwhile."""
 _KILLED: Final = 128
 """A signal ends a script with a higher exit code."""
 _FEW_WEIGHTS: Final = 1 << 20
@@ -83,6 +85,7 @@ class ThisDisk(Disk):
         self._host = host
         self._group = group
         self._model = model
+        self._memory = memory
         self._folder = RunFolder(name, group.label) if (name := os.environ.get(RUN_VARIABLE)) else None
         self._on_disk = on_disk
         self._state_of_weights = RunState()
@@ -99,6 +102,10 @@ class ThisDisk(Disk):
         self._is_finished = False
         self._leads = False
         self._is_training = False
+        self._can_ask_for_round = False
+        self._has_full_copy = False
+        """Whether the last copy is from before an evaluation or a checkpoint of the script."""
+        self._is_save_urgent = False
         self._kept = ScriptState(group.label, memory, on_disk, host.continuation)
         self._kept_at = -math.inf
         self._found: SavedRun | None = None
@@ -111,7 +118,7 @@ class ThisDisk(Disk):
         if self._saver is not None:
             self._saver.after_write = host.continuation.note_save
         self._result = MachineResult(launch, host, group, self._folder, self._say)
-        self._backup = MachineBackup(launch, host, self._folder) if self._folder else None
+        self._backup = MachineBackup(launch, host, self._folder, self._estimate_save) if self._folder else None
         self._names: dict[str, str] = {}
         self._machine: int | None = None
         self._kept_as = ""
@@ -140,18 +147,41 @@ class ThisDisk(Disk):
         """A run that continues another one has that one's at first."""
         return self._folder is not None and (self._folder.has_saved_state or bool(self._launch.resumes))
 
+    @property
+    def script(self) -> RunningScript | None:
+        return self._host.script
+
     def wait_for_copy(self) -> None:
-        """Before a stop, let the only script of a run end its step and hand over its state. Another thread calls it."""
+        """Before a stop, let the script end its step and hand over its state. Another thread calls it."""
+        if not self._is_training and self._changing.acquire(timeout=HOLD_SECONDS):  # (it may be in its first round)
+            self._changing.release()
         script = self._host.script
-        if script is None or self._saver is None or self._trainer != script.machine:
+        if script is None or self._saver is None or not self._can_ask_for_round:
             return
         begun = time.monotonic()
-        script.request_sync()
-        while self._is_training and self._copied_at < begun and not script.has_exited:
-            if time.monotonic() > begun + _STOP_SECONDS + self._estimate_copy():
-                logger.warning(f"the script has ended no step in {_STOP_SECONDS:g} s, so the last save is kept")
-                return
+        falls_back_at = begun + _PATIENT_SECONDS
+        self._memory.wish_for_last_save()
+        while self._memory.is_save_wanted and self._is_training and script.state in ("stepping", "waiting"):
+            if self._has_full_copy and script.global_step == self._state_of_weights.global_step:
+                break  # It evaluates, or has ended its training.
+            if time.monotonic() > falls_back_at and script.state != "waiting":
+                falls_back_at = math.inf
+                self._hurry()
+            if time.monotonic() > begun + HOLD_SECONDS + self._estimate_copy() and script.state != "waiting":
+                logger.warning(f"the script has ended no step in {HOLD_SECONDS:g} s, so the last save is kept")
+                break
             time.sleep(0.02)
+        if self._memory.is_save_wanted:  # (otherwise the round does that at its end)
+            self._hurry()
+
+    def _hurry(self) -> None:
+        """Save the last copy, and back it up."""
+        if self._saver is not None and self._backup is not None:
+            self._saver.hurry(self._backup.hurry)
+
+    @property
+    def wants_round(self) -> bool:
+        return self._saver is not None and self._memory.is_save_wanted
 
     def _say(self, text: Detail | str) -> None:
         if self._host.speaks_for_all or self._group.labels[0] == self._group.label:
@@ -192,11 +222,21 @@ class ThisDisk(Disk):
         if self._trainer is not None and self._copies is None and len(self._group.labels) > 1:
             self._copies = SpareCopies(self._group.label, self._on_disk, self._freeze, self._on_copy)
         self._is_training = state.round > 0 and not state.of(self._machine).is_behind
+        is_shared = state.round > 0 and state.use.exchanges and sync_mode_of(self._model.config, state).is_synchronous
+        self._can_ask_for_round = self._trainer == self._machine or is_shared
+        if self._backup is not None and state.round:
+            self._backup.follow(state.leader, self._machine)
+        if self._is_save_urgent:
+            self._is_save_urgent = False
+            self._hurry()
         return state
 
     def _estimate_copy(self) -> float:
         """Return the seconds of a round that copies the weights; 0 if all rounds do that anyway."""
         return 0.0 if self._always_copies else min(self._copy_seconds.copy(), default=0.0)
+
+    def _estimate_save(self) -> float:
+        return 0.0 if self._saver is None else self._saver.seconds
 
     @property
     def _always_copies(self) -> bool:
@@ -209,7 +249,7 @@ class ThisDisk(Disk):
 
         A run that is never saved copies them too, since its scripts may end without a last round.
         """
-        if self.is_stopping or self._always_copies or self._lacks_loop_tensors:
+        if self.is_stopping or self.wants_round or self._always_copies or self._lacks_loop_tensors:
             return True
         if self._saver is None:
             return self._leads and time.monotonic() >= self._copied_at + pause_after_save(self._estimate_copy(), 0.0)
@@ -275,15 +315,22 @@ class ThisDisk(Disk):
             return
         self._kept.keep_history(self._host.script)
         self._kept_at = time.monotonic()
+        report = self._host.script.report
+        self._has_full_copy = not self._model.skipped_rounds and report is not None and report.needs_full_sync
         if self._model.skipped_rounds:
             self._kept.skip_optimizer()
         elif sync_mode_of(self._model.config, state).is_synchronous:
             self._kept.keep_optimizer(script, state.global_step)
             self._note_used_files()
+        if self._memory.is_save_wanted and not (self._model.skipped_rounds and self._saver):
+            self._memory.note_save()
+            self._is_save_urgent = True
 
     def _note_used_files(self) -> None:
         if self._folder is not None:
             self._folder.used_files = self._host.continuation.used_files
+        if self._backup is not None and not self._launch.output:
+            self._backup.warn_of_files(self._host.continuation.written_files)
 
     def forget_training(self, finished_process: str) -> None:
         with self._changing:
@@ -363,6 +410,8 @@ class ThisDisk(Disk):
         if self._trainer is not None:
             self._resume_source = self._find_files_of_copy(own)
         self._found = fetch_saved(self._group, own, self._on_disk)
+        if self._found is None and self._trainer is not None:  # (a new spare has no copy yet)
+            self._found = fetch_saved(self._group, self._restore_if_better(None), self._on_disk)
         if self._found is None:
             return None
         self._unpack(self._found)

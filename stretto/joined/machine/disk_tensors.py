@@ -6,6 +6,7 @@ import mmap
 import os
 import tempfile
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +18,8 @@ from stretto.joined.machine.memory import lay_out
 
 _MIN_BYTES: Final = 16 << 20
 """Less is not worth a file."""
+_MADV_POPULATE_WRITE: Final = 23
+"""Maps all pages at once, in half the time of a fault for each."""
 
 
 class DiskTensors:
@@ -56,4 +59,7 @@ def _map_new_file(folder: Path, nbytes: int) -> Tensor:
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     with tempfile.TemporaryFile(dir=folder) as file:
         os.posix_fallocate(file.fileno(), 0, nbytes)  # (else a full disk would end the process with SIGBUS)
-        return torch.frombuffer(mmap.mmap(file.fileno(), nbytes), dtype=torch.uint8)
+        memory = mmap.mmap(file.fileno(), nbytes)
+    with suppress(OSError):  # (before Linux 5.14)
+        memory.madvise(_MADV_POPULATE_WRITE)
+    return torch.frombuffer(memory, dtype=torch.uint8)

@@ -17,15 +17,20 @@ from stretto.core.linux import memory_file
 from stretto.core.storages import own_storage
 from stretto.hooks.messages.rounds import (
     CHECKSUMS,
+    ENDS_BY_DEFAULT,
     EVALUATION,
     HAS_FALSE_PAST,
     HAS_STEPPED,
     HEADER_BYTES,
     HEARTBEAT,
+    IS_ENDING,
     IS_FETCHING,
-    IS_SYNC_WANTED,
+    IS_LAST_SAVE,
+    IS_SAVE_WANTED,
     IS_UNFINISHED,
+    LAST_SAVES,
     STEPS,
+    SYNC_STEP,
 )
 from stretto.hooks.shared import evaluations
 from stretto.joined.protocol.layout import Slot
@@ -77,8 +82,28 @@ class SharedMemory:
     def reset_past(self) -> None:
         self._header[HAS_FALSE_PAST] = 0
 
-    def request_sync(self) -> None:
-        self._header[IS_SYNC_WANTED] = 1
+    def wish_for_last_save(self) -> None:
+        self._header[IS_LAST_SAVE] = self._header[IS_SAVE_WANTED] = 1
+
+    @property
+    def is_save_wanted(self) -> bool:
+        return bool(self._header[IS_SAVE_WANTED])
+
+    def note_save(self) -> None:
+        """Tell the waiting ranks that their state is copied."""
+        self._header[LAST_SAVES] += self._header[IS_LAST_SAVE]
+        self._header[IS_LAST_SAVE] = self._header[IS_SAVE_WANTED] = 0
+
+    def announce_end(self) -> None:
+        self._header[IS_ENDING] = 1
+
+    @property
+    def ends_by_default(self) -> bool:
+        return bool(self._header[ENDS_BY_DEFAULT])
+
+    def reset_signals(self) -> None:
+        for index in (IS_SAVE_WANTED, IS_LAST_SAVE, SYNC_STEP, IS_ENDING, ENDS_BY_DEFAULT):
+            self._header[index] = 0
 
     def set_fetching(self, is_fetching: bool) -> None:
         self._header[IS_FETCHING] = is_fetching

@@ -15,7 +15,6 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -45,11 +44,6 @@ class _Changed(Exception):
     """A round has gone on while its weights were saved."""
 
 
-def _check_unchanged(saved: SavedRun, before: str) -> None:
-    if checksum(b"", saved.tensors) != before:
-        raise _Changed
-
-
 def pause_after_save(seconds: float, time_so_far: float) -> float:
     """Return the seconds until the next regular save, after one that took ``seconds``.
 
@@ -69,6 +63,7 @@ class Saver:
 
     Attributes:
         former: a file that is removed once this one is written.
+        seconds: what the last save has taken, with the copy of the weights.
         after_write: is called after each attempt.
     """
 
@@ -84,6 +79,9 @@ class Saver:
         self._weights = threading.Lock()
         self._file = threading.Lock()
         self._closed = threading.Event()
+        self._woken = threading.Event()
+        self._after_urgent: Callable[[Path], None] | None = None
+        self.seconds = 0.0
         self._state = self._saved = RunState()
         self._begun = self._changed_at = self._due_at = time.monotonic()
         self._blocked_at = math.inf
@@ -117,9 +115,15 @@ class Saver:
         """Whether the state after the present round is likely to be saved."""
         return time.monotonic() + _POLL_SECONDS >= self._due_at
 
+    def hurry(self, afterward: Callable[[Path], None]) -> None:
+        """Save the present state at once. ``afterward`` gets the file before its ``fsync``. Any thread may ask."""
+        self._after_urgent = afterward
+        self._woken.set()
+
     def close(self, *, saves: bool) -> None:
         """Any thread may call it."""
         self._closed.set()
+        self._woken.set()
         self._thread.join()
         if saves:
             self._save()
@@ -128,7 +132,7 @@ class Saver:
         """Write a run that has come from another machine. Any thread may call it."""
         with self._file:
             if not self._closed.is_set():
-                self._write(saved, lambda: None)
+                self._write(saved, lambda _: None)
 
     def remove(self) -> None:
         """Delete the file, and write no further one."""
@@ -137,36 +141,52 @@ class Saver:
             self._path.unlink(missing_ok=True)
 
     def _save_when_due(self) -> None:
-        while not self._closed.wait(_POLL_SECONDS):
+        while not (self._woken.wait(_POLL_SECONDS) and self._closed.is_set()):
+            self._woken.clear()
+            afterward, self._after_urgent = self._after_urgent, None
+            if afterward is not None and not self._save(afterward):
+                afterward(self._path)
+            if self._closed.is_set():
+                return
             if os.path.exists(self._request):
                 self._due_at = self._allowed_at
             if time.monotonic() >= min(self._due_at, self._blocked_at):
                 self._save()
 
-    def _save(self) -> None:
-        """Inside a round, that is the state before it. Some of the weights may have the round's update already."""
+    def _save(self, afterward: Callable[[Path], None] = lambda _: None) -> bool:
+        """Return whether it has tried to write a state.
+
+        Inside a round, that is the state before it. Some of the weights may have the round's update already.
+        """
         with self._file, ExitStack() as reading, suppress(_Changed):
             if is_between_rounds := self._weights.acquire(timeout=_ROUND_SECONDS):
                 reading.callback(self._weights.release)
             elif time.monotonic() < self._blocked_at and not self._closed.is_set():
-                return
+                return False
             begun = time.monotonic()
             state = self._state
             if not state.round or state is self._saved or (saved := self._snapshot(state)) is None:
-                return
+                return False
             self._blocked_at = math.inf
-            if is_between_rounds:
-                self._write(saved, reading.close)  # (rounds wait for the copy into the page cache, not for the disk)
-            else:
-                self._write(saved, partial(_check_unchanged, saved, checksum(b"", saved.tensors)))
+            before = "" if is_between_rounds else checksum(b"", saved.tensors)
+
+            def on_read(file: Path) -> None:
+                reading.close()  # (rounds wait for the copy into the page cache, not for the disk)
+                if before and checksum(b"", saved.tensors) != before:
+                    raise _Changed
+                afterward(file)
+
+            self._write(saved, on_read)
             now = time.monotonic()
-            seconds = now - begun + self._estimate_copy()
+            self.seconds = seconds = now - begun + self._estimate_copy()
             self._due_at = now + pause_after_save(seconds, now - self._begun)
             self._allowed_at = now + seconds / _MAX_BUSY
             with suppress(OSError):
                 self._request.unlink()
+            return True
+        return False
 
-    def _write(self, saved: SavedRun, on_read: Callable[[], None]) -> None:
+    def _write(self, saved: SavedRun, on_read: Callable[[Path], None]) -> None:
         try:
             for unfinished in self._path.parent.glob(f".{self._path.name}.*"):
                 unfinished.unlink()

@@ -128,6 +128,7 @@ class RunningScript:
         self._told: Briefing | None = None
         self._memory.pop_unfinished()
         self._memory.reset_past()
+        self._memory.reset_signals()
         settings = settings_for(self.config, self.machine, self.briefing, self._ranks.address, port)
         self._shortcuts.on_start()
         disabled = (*settings.disabled_shortcuts, *self._shortcuts.disabled)
@@ -231,10 +232,6 @@ class RunningScript:
             return False
         return self._launch.restarts is None or self.predecessors < self._launch.restarts
 
-    def request_sync(self) -> None:
-        """Ask a rank that trains alone to come to a round. Any thread may call this."""
-        self._memory.request_sync()
-
     def set_fetching(self, is_fetching: bool) -> None:
         """Meanwhile, the script waits before it loads a file that it has missed."""
         self._memory.set_fetching(is_fetching)
@@ -278,10 +275,11 @@ class RunningScript:
             self._kill(os.EX_TEMPFAIL)
         elif (code := self._command.exit_code) is not None:
             if self._memory.pop_unfinished() and not code:
-                logger.warning(
-                    f"the script of machine {self.machine} has left its training in step {self.global_step:,}, as "
-                    "after a preemption notice. The leader has not stopped the training, so that counts as a failure"
-                )
+                if not self._is_terminated and self.config.machines > 1:
+                    logger.warning(
+                        f"the script of machine {self.machine} has left its training in step {self.global_step:,}, as "
+                        "after a preemption notice. The leader has not stopped the training, so that is a failure"
+                    )
                 code = os.EX_TEMPFAIL
             self._life.on_exit(code)
             self._shortcuts.on_exit(code)
@@ -553,7 +551,22 @@ class RunningScript:
         """Ask the command to end for good, with this signal. Any thread may call this."""
         self._is_terminated = True
         self._life.give_up()
+        self._memory.announce_end()
         self._command.terminate(number)
+
+    def kill_if_stuck(self) -> None:
+        """A rank that hangs in compiled code cannot run the handler that would end it. Any thread may call this."""
+        if self._memory.ends_by_default and not self._ranks.have_ended:
+            self._command.kill()
+
+    def warn(self, number: int) -> None:
+        """Pass on a scheduler's warning. Any thread may call this."""
+        self._command.warn(number)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether no further step is to be expected. Any thread may ask."""
+        return self._is_terminated or self.exit_code is not None
 
     @property
     def has_exited(self) -> bool:

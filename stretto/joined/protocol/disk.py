@@ -63,6 +63,11 @@ class Disk:
         """Note which machines lead and train."""
 
     @property
+    def wants_round(self) -> bool:
+        """Whether a signal has asked for a save."""
+        return False
+
+    @property
     def wants_weights(self) -> bool:
         """Whether it would save the run after the next round, or a copy of the weights costs next to nothing."""
         return True

@@ -272,9 +272,10 @@ class Machine:
             if (saved := self._disk.find_last_copy()) is not None:
                 self._begin_again(saved, use)
             elif use.trainer is not None:
-                raise NetworkError(
-                    "no machine has a copy of the run yet; start it again, with --resume if it was saved"
-                )
+                self._say("no machine has a copy of the run yet, so the training begins again")
+                self._disk.forget_training("")
+                self._discard_training()
+                self.state = apply(self.state, events.TrainingDiscarded(), events.TrainerChosen(use.trainer))
 
     def _discard_training(self) -> None:
         self._close_script()
@@ -308,6 +309,7 @@ class Machine:
             lacks_state=self._lacks_state,
             sees_newcomer=self._group.sees_newcomer,
             wants_weights=self._disk.wants_weights,
+            wants_round=self._disk.wants_round,
             error=error,
             exchange_seconds=self._rounds.exchange_seconds,
             all_reduce_seconds=self._reducer.seconds,

@@ -113,6 +113,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
         lacks_state: whether it has just joined or returned.
         sees_newcomer: whether a machine waits to join.
         wants_weights: whether it wants a copy of the weights in the next round, even if the scripts all have the same.
+        wants_round: whether it wants that round after the present step.
         state_of_script: if the script has finished, the state of the run when it last got weights.
         has_shared_weights: whether its script has ended with weights that all machines had.
         has_false_past: whether its script has fast-forwarded, and has not got all that it knew before.
@@ -147,6 +148,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
     lacks_state: bool = False
     sees_newcomer: bool = False
     wants_weights: bool = False
+    wants_round: bool = False
     state_of_script: RunState | None = None
     has_shared_weights: bool = False
     has_false_past: bool = False

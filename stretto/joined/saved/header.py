@@ -131,10 +131,22 @@ def read_header(path: Path) -> Header:
     Raises:
         OSError: it cannot be read.
     """
+    try:
+        return decode_header(_read_metadata(path, "header").encode())
+    except (msgspec.MsgspecError, ValueError, KeyError, TypeError) as e:
+        raise OSError("the saved state is damaged") from e
+
+
+def read_checksum(path: Path) -> str:
+    """Return the checksum that a saved run claims. Raises what :func:`read_header` does."""
+    return _read_metadata(path, "checksum")
+
+
+def _read_metadata(path: Path, key: str) -> str:
     with path.open("rb") as file:
         text = file.read(min(path.stat().st_size, int.from_bytes(file.read(8), "little")))
     try:
-        return decode_header(msgspec.json.decode(text)["__metadata__"]["header"].encode())
+        return str(msgspec.json.decode(text)["__metadata__"][key])
     except (msgspec.MsgspecError, ValueError, KeyError, TypeError) as e:
         raise OSError("the saved state is damaged") from e
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import threading
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -103,15 +104,27 @@ def _put_together(parts: dict[str, Tensor]) -> dict[str, Tensor]:
     return {part and f"@{part}": x for part, x in parts.items()}
 
 
-def write_run(path: Path, saved: SavedRun, on_read: Callable[[], None] = lambda: None) -> None:
+def write_run(path: Path, saved: SavedRun, on_read: Callable[[Path], None] = lambda _: None) -> None:
     """Replace the file, so that a power cut leaves the old or the new one. After ``on_read``, the tensors may change.
 
     Raises:
         OSError: it cannot be written.
     """
     header = encode_header(saved.header)
-    metadata = {"joined_run": str(FORMAT), "header": header.decode(), "checksum": checksum(header, saved.tensors)}
-    write_tensors(path, {str(index): x for index, x in enumerate(saved.tensors)}, metadata, before_sync=on_read)
+    metadata = {"joined_run": str(FORMAT), "header": header.decode(), "checksum": checksum(b"", ())}
+    found: dict[str, str] = {}
+    hashing = threading.Thread(target=lambda: found.update(checksum=checksum(header, saved.tensors)), daemon=True)
+    hashing.start()
+
+    def wait_for_checksum() -> dict[str, str]:
+        hashing.join()
+        return {"checksum": found["checksum"]}
+
+    tensors = {str(index): x for index, x in enumerate(saved.tensors)}
+    try:
+        write_tensors(path, tensors, metadata, before_sync=on_read, amend=wait_for_checksum)
+    finally:
+        hashing.join()
 
 
 def read_run(path: Path) -> SavedRun:

@@ -28,6 +28,7 @@ from msgspec.structs import replace
 
 from stretto.core.event_log import EventLog
 from stretto.core.redaction import redact
+from stretto.core.signals import FOR_SCRIPTS, do_nothing
 from stretto.core.user_messages import Detail
 from stretto.errors import NetworkError, ScriptFailed, StrettoError, TurnedAway
 from stretto.launch.endings import UNSAVED
@@ -459,7 +460,8 @@ class HostSupervisor:
 
 def main(name: str, index: int) -> None:
     """Supervise a host. The parent has saved the run, and has passed the lock on to this process."""
-    signal.signal(signal.SIGHUP, lambda *_: None)
+    for number in (signal.SIGHUP, *FOR_SCRIPTS):
+        signal.signal(number, do_nothing)
     folder = RunFolder(name, index)
     run = folder.load()
     assert run is not None

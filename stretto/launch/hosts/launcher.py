@@ -526,6 +526,7 @@ def collect_signals(*numbers: signal.Signals) -> Iterator[list[int]]:
         nonlocal terminated_at
         if number != signal.SIGTERM or time.monotonic() - terminated_at > SAME_SIGNAL_SECONDS:
             received.append(number)
+            received.sort(key=lambda one: one == signal.SIGHUP)  # (a shutdown sends both, and means the SIGTERM)
         terminated_at = time.monotonic() if number == signal.SIGTERM else terminated_at
 
     before = {number: signal.getsignal(number) for number in numbers}

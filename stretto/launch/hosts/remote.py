@@ -18,7 +18,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import IO, Final
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -231,7 +231,7 @@ class _Follower:
                 return Message(run), starts
         return peers.exchange(run.address_of(request.index, request.index), request.message) or Message(run), True
 
-    def _start(self, run: Run, index: int, folder: RunFolder, lock: IO[bytes]) -> None:
+    def _start(self, run: Run, index: int, folder: RunFolder, lock: int) -> None:
         _check_port(run.hosts[index].port)
         self._start_at = time.monotonic() + _START_INTERVAL
         if folder.count_starts():

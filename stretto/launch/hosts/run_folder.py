@@ -25,7 +25,6 @@ See :mod:`stretto.joined.result.records`.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import re
 import shutil
@@ -33,16 +32,17 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Container, Iterator
+from collections.abc import Container
 from datetime import UTC, datetime
 from functools import reduce
 from pathlib import Path
-from typing import IO, Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
 from stretto.core.decoding import decode_json
 from stretto.launch.hosts.run import Run
+from stretto.launch.locks import lock_file
 from stretto.launch.state_folder import state_folder
 from stretto.transport.addresses import machine_id
 
@@ -70,14 +70,14 @@ _LINE: Final = re.compile(r"([0-9-]{10}T[0-9:.]{12}\+00:00) ([a-z-]+) (.*)", re.
 
 Stream: TypeAlias = Literal["output.log", "events.jsonl"]
 Note: TypeAlias = Literal[
-    "pid", "identity", "bar", "exit", "relays", "successor", "result", "copy", "open", "origin", "used"
+    "pid", "identity", "bar", "exit", "relays", "successor", "result", "copy", "open", "origin", "used", "warning"
 ]
 """``pid``: of the supervisor. On an invited machine, ``identity``: that of its host;
 ``exit``: the code with which it has left the run; ``relays``: its supervisor stays for the others;
 ``successor``: the run that has taken over its invitation. Under ``stretto join``, ``result``: this host has made the
 final model; ``copy``: it can supply that model; ``open``: the user has yet to get the result;
 ``bar``: the unfinished line of its command, if that is shown; ``origin``: the working folder of the launcher;
-``used``: see :attr:`RunFolder.used_files`.
+``warning``: a signal that is meant for the script; ``used``: see :attr:`RunFolder.used_files`.
 """
 
 
@@ -122,16 +122,9 @@ class RunFolder:
         self.create()
         replace_file(self.path / "run.json", msgspec.json.encode(run) + b"\n")
 
-    @contextlib.contextmanager
-    def lock(self, name: str = "lock", *, waits: bool = False) -> Iterator[IO[bytes] | None]:
-        """Yield the locked file, which a child may inherit with the lock; None if another process has it."""
-        with (self.path / name).open("ab", buffering=0) as file:
-            try:
-                fcntl.flock(file, fcntl.LOCK_EX | (0 if waits else fcntl.LOCK_NB))
-            except BlockingIOError:
-                yield None
-            else:
-                yield file
+    def lock(self, name: str = "lock", *, waits: bool = False) -> contextlib.AbstractContextManager[int | None]:
+        """See :func:`~stretto.launch.locks.lock_file`."""
+        return lock_file(self.path / name, waits=waits)
 
     @property
     def is_running(self) -> bool:
@@ -146,19 +139,20 @@ class RunFolder:
             return lock is None
         return False
 
-    def start_supervisor(self, lock: IO[bytes]) -> subprocess.Popen[bytes]:
+    def start_supervisor(self, lock: int) -> subprocess.Popen[bytes]:
         """Start the supervisor without a terminal, and pass the lock on to it."""
-        for note in ("pid", "bar", "exit", "relays", "successor", "result", "copy", "left"):
+        for note in ("pid", "bar", "exit", "relays", "successor", "result", "copy", "left", "warning"):
             (self.path / note).unlink(missing_ok=True)
-        lock.write(f"{time.time():.0f}\n".encode())
-        os.fsync(lock.fileno())
+        with (self.path / "lock").open("ab", buffering=0) as starts:
+            starts.write(f"{time.time():.0f}\n".encode())
+            os.fsync(starts.fileno())
         with (self.path / "output.log").open("ab") as log:
             return subprocess.Popen(
                 [sys.executable, "-P", "-m", "stretto.launch.hosts.host_supervisor", *self.path.parts[-2:]],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                pass_fds=[lock.fileno()],
+                pass_fds=[lock],
                 start_new_session=True,
             )
 
@@ -178,6 +172,12 @@ class RunFolder:
                 file.write(text.encode())
                 if lasts:
                     os.fsync(file.fileno())
+
+    def pop_warning(self) -> int:
+        """Return the signal that the launcher has got for the script; 0 if there is none."""
+        if number := self.read_note("warning"):
+            self.write_note("warning", "")
+        return int(number or 0)
 
     @property
     def used_files(self) -> dict[str, str]:

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final
 from unittest.mock import patch
 
-from stretto.errors import Disagreement, StrettoError, TurnedAway
+from stretto.errors import Disagreement, TurnedAway
 from stretto.joined.protocol import trade_offs
 from stretto.joined.protocol.attendance import LAST_PATIENCE_SECONDS
 from stretto.joined.protocol.run_state import RunState
@@ -151,7 +151,7 @@ class JoinedCluster(SimulatedCluster):
         machines = self.machines
         errors = {process: machine.error for process, machine in machines.items() if machine.error is not None}
         for process, error in errors.items():
-            if not (self.faults and self._is_expected(process, error)):
+            if not (self.faults and _EXPECTED_ERRORS.search(str(error))):
                 raise InvariantError(f"{process} has ended with {type(error).__name__}: {error}") from error
         ended = [machine for machine in machines.values() if machine.exit_code is not None]
         harmful = sum(fault.kind not in ("slow", "jam") for fault in self.faults)
@@ -174,12 +174,6 @@ class JoinedCluster(SimulatedCluster):
             self.outcome = self._find_obstacle()
         if not self.outcome:
             raise InvariantError("the run is over, but no machine has said its last lines")
-
-    def _is_expected(self, process: SimulatedProcess, error: StrettoError) -> bool:
-        """A spare gets its first copy in a round. If the trainer is lost before that, the run must end."""
-        if "no machine has a copy" in str(error):
-            return self.observer.has_met_only_newcomers(f"process {process.uid}")
-        return bool(_EXPECTED_ERRORS.search(str(error)))
 
     def _find_obstacle(self) -> str:
         members = [m for a, m in self.machines.items() if a.alive and not a.excluded and m.script is not None]

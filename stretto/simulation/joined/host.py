@@ -58,6 +58,8 @@ class ToyHost:
         text = str(message)
         self.lines.append(text)
         self._process.log_message(text)
+        if "no machine has a copy" in text:
+            self._observer.on_missing_copy(self.name)
 
     def warn(self, text: str) -> None:
         self.say(text)

@@ -92,11 +92,12 @@ class Observer:
             )
         self._check_turns(own)
 
-    def has_met_only_newcomers(self, name: str) -> bool:
-        """Return whether no machine of this one's latest gather has made a round since it got the state of the run."""
+    def on_missing_copy(self, name: str) -> None:
+        """A spare gets its first copy in a round. The training may begin again only if none has made one."""
         empty = RunState()
         histories = (self._by_machine[other] for other in self.last_met[name])
-        return all(len({x.state.round for x in history if x.state != empty}) <= 1 for history in histories)
+        if any(len({x.state.round for x in history if x.state != empty}) > 1 for history in histories):
+            raise InvariantError("no machine has a copy, although a spare has made a round")
 
     def _check_turns(self, snapshot: Snapshot) -> None:
         """The scripts that wait for the all-reduce of a cycle have equal weights."""

@@ -40,9 +40,9 @@ def test_a_sum_that_is_rounded_twice_is_not_taken_for_a_wrong_factor():
     assert not run_seeds([83], SHARED_STEPS, SimulationOptions("storm", 2, 5)).breaks
 
 
-def test_a_run_ends_if_its_trainer_is_lost_before_a_new_spare_has_a_copy():
+def test_a_new_spare_begins_again_if_the_trainer_is_lost_before_it_has_a_copy():
     tally = run_seeds([710], SHARED_STEPS, SimulationOptions("storm", 1, 5))
-    assert not tally.breaks and tally.outcomes == {"sender lost": 1}
+    assert not tally.breaks and tally.outcomes == {"ended": 1}
 
 
 def test_a_spare_that_loses_its_copy_is_found(monkeypatch):

@@ -85,7 +85,7 @@ class LightningControl:
     def after_hook(self, hook: str) -> None:
         trainer = self._trainer
         if hook == "on_train_start":
-            self._leader.watch_signals()
+            self._leader.signals.watch()
         if hook not in _STOPPING_HOOKS or trainer.sanity_checking or self._has_stopped:
             return
         self._wants_stop |= trainer.should_stop

@@ -61,7 +61,7 @@ class SharedControl:
             self._check_retry()
         if event == "on_train_begin":
             self._context.count_loaded_steps(state.global_step)
-            self._leader.watch_signals()
+            self._leader.signals.watch()
         due = self._leader.find_due() if event == "on_step_end" else frozenset()
         wished = _read(control) - before - due
         if not self._context.controller.orders.may_save:

@@ -22,15 +22,20 @@ from ...messages.gradients import Gradients, Proceed
 from ...messages.leader import Answer, Briefing, Interrupt, Question, TrainingHistory
 from ...messages.rounds import (
     CHECKSUMS,
+    ENDS_BY_DEFAULT,
     EVALUATION,
     HAS_FALSE_PAST,
     HAS_STEPPED,
     HEADER_BYTES,
     HEARTBEAT,
+    IS_ENDING,
     IS_FETCHING,
-    IS_SYNC_WANTED,
+    IS_LAST_SAVE,
+    IS_SAVE_WANTED,
     IS_UNFINISHED,
+    LAST_SAVES,
     STEPS,
+    SYNC_STEP,
     Arrival,
     Order,
     Proposal,
@@ -68,7 +73,8 @@ class MachineConnection:
         self.rank: int = dist.get_rank() if has_process_group() else 0
         self.ranks: int = count_ranks()
         self.sync_points = 0
-        self._is_waiting = False
+        self._synced_step = 0
+        self.is_waiting = False
         self.publish_checksum(0)
 
     def publish_checksum(self, checksum: int) -> None:
@@ -93,14 +99,38 @@ class MachineConnection:
 
     def publish_heartbeat(self) -> None:
         """A rank that waits shows no life. Otherwise its other threads would renew its patience forever."""
-        if not self._is_waiting:
+        if not self.is_waiting:
             self._header[HEARTBEAT] += 1
 
-    def pop_sync_request(self) -> bool:
-        """Return whether the machine process wants to save now. Several ranks would not see that in the same step."""
-        if is_wanted := self.ranks == 1 and bool(self._header[IS_SYNC_WANTED]):
-            self._header[IS_SYNC_WANTED] = 0
-        return is_wanted
+    # Saves that signals ask for
+
+    def wish_for_save(self, *, is_last: bool) -> None:
+        if is_last:
+            self._header[IS_LAST_SAVE] = 1
+        self._header[IS_SAVE_WANTED] = 1
+
+    def is_save_due(self, step: int) -> bool:
+        """Call it after each update. No rank can end the next step before rank 0 has taken part in it."""
+        if self.ranks == 1:
+            return bool(self._header[IS_SAVE_WANTED])
+        if self.rank == 0 and self._header[IS_SAVE_WANTED] and self._header[SYNC_STEP] < step:
+            self._header[SYNC_STEP] = step + 1
+        is_due = self._header[SYNC_STEP] == step != self._synced_step
+        self._synced_step = step if is_due else self._synced_step
+        return is_due
+
+    @property
+    def last_saves(self) -> int:
+        return self._header[LAST_SAVES]
+
+    @property
+    def is_ending(self) -> bool:
+        return bool(self._header[IS_ENDING]) or self._connection.closed
+
+    def publish_default_end(self, ends_by_default: bool) -> None:
+        self._header[ENDS_BY_DEFAULT] = ends_by_default
+
+    # Sync points
 
     def wait_for_checkpoints(self) -> None:
         while self._header[IS_FETCHING]:
@@ -130,12 +160,12 @@ class MachineConnection:
         return answer if isinstance(answer, Proceed) else Proceed(is_reduced=False, needs_sync=True)
 
     def _converse(self, arrival: Message, obey: _Obey) -> Resume | Proceed:
-        self._is_waiting = True
+        self.is_waiting = True
         try:
             with self.closing_on_error():
                 return self._follow_orders(arrival, obey)
         finally:
-            self._is_waiting = False
+            self.is_waiting = False
 
     def propose(self, proposal: Proposal) -> bool:
         """Return whether all ranks make this proposal. If only some came to a sync point, the others would hang."""

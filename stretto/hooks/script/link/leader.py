@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import json
 import math
-import signal
-import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Collection
 from dataclasses import replace
-from functools import partial
-from typing import Any, Final
+from typing import Any
 
 import torch.distributed as dist
 
@@ -21,9 +17,7 @@ from ...shared.torch_internals import has_process_group
 from ...step.controller import StepController
 from ..timing import WorkClock
 from .connection import MachineConnection
-
-_NOTICE_SECONDS: Final = 3600.0
-"""A script that trains on for so long has used the signal for something else, such as a save."""
+from .signals import Signals
 
 
 class Leader:
@@ -46,7 +40,7 @@ class Leader:
         self._connection: MachineConnection | None = None
         self._topics = Counter[str]()
         self._denied: dict[str, int] = {}  # By action, the last step in which this script has wished for it in vain.
-        self._noticed_at = -math.inf
+        self.signals = Signals(controller)
         self._stop_seen_at: int | None = None
         self.training = 0
         self.is_leaving = False
@@ -65,36 +59,14 @@ class Leader:
         self._stop_seen_at = None
 
     def after_fork(self) -> None:
+        self.signals.after_fork()
         if self._connection is not None:
             self._connection.close()
             self._connection = None
 
-    # Notices of a preemption
-
-    def watch_signals(self) -> None:
-        """Notice the signals by which users, clouds and schedulers take a machine away, if the script handles them."""
-        if threading.current_thread() is not threading.main_thread():
-            return
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
-            handler = signal.getsignal(number)
-            if (
-                callable(handler)
-                and handler is not signal.default_int_handler
-                and getattr(handler, "func", None) != self._on_signal
-            ):
-                signal.signal(number, partial(self._on_signal, handler))
-
-    def _on_signal(self, handler: Callable[..., object], *args: object) -> None:
-        self._noticed_at = time.monotonic()
-        handler(*args)
-
-    @property
-    def has_notice(self) -> bool:
-        return time.monotonic() - self._noticed_at < _NOTICE_SECONDS
-
     def on_own_stop(self) -> None:
         """The script wants to stop, or has raised an error. After a notice, it leaves the others to train on."""
-        self.is_leaving |= self.has_notice
+        self.is_leaving |= self.signals.has_notice
 
     # Decisions
 

@@ -365,7 +365,7 @@ def _needs_round(before: RunState, after: RunState, statuses: Sequence[Status]) 
         return True
     if after.sharing.has_turns and after.sharing.assignments[-1].workers - _find_offers(statuses).keys():
         return True  # Nobody makes up for a lost machine's turns until they are dealt anew.
-    return any(_waits_for_admission(status, after) for status in statuses)
+    return any((s.wants_round and s.gradients) or _waits_for_admission(s, after) for s in statuses)
 
 
 def _waits_for_admission(status: Status, state: RunState) -> bool:

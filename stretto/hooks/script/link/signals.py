@@ -1,0 +1,151 @@
+"""Lets a rank end its step and hand over its state before a signal ends it.
+
+A shutdown, ``scancel`` and most clusters send SIGTERM to all processes of a job at once, and a login session SIGHUP
+too. The rank holds these until the last save is made, and then does what the script would have done. SIGUSR1 and
+SIGUSR2 are warnings: they lead to a save, and to the script's handler if it has one.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from ...messages.rounds import HOLD_SECONDS
+from ...step.controller import StepController
+from .connection import MachineConnection
+
+_ENDING: Final = (signal.SIGTERM, signal.SIGHUP)
+_WARNINGS: Final = (signal.SIGUSR1, signal.SIGUSR2)
+_NOTICE_SECONDS: Final = 3600.0
+"""A script that trains on for so long has used the signal for something else, such as a save."""
+_ARRIVAL_SECONDS: Final = 5.0
+"""After its last save, a rank waits so long for the signal that the machine process passes on."""
+
+
+class Signals:
+    """The handlers of one rank. Each wraps what the script has chosen for its signal."""
+
+    def __init__(self, controller: StepController) -> None:
+        self._controller = controller
+        self._connection: MachineConnection | None = None
+        self._held: dict[int, Callable[[], None]] = {}
+        self._timer: threading.Timer | None = None
+        self._held_at = self._noticed_at = -math.inf
+        self._repeats_until: dict[int, float] = {}
+        """The machine process passes on a signal that the script may have got already."""
+        self._last_saves = 0
+        self._awaits_signal = False
+
+    @property
+    def has_notice(self) -> bool:
+        """Whether a handler of the script has recently got a signal by which a machine is taken away."""
+        return time.monotonic() - self._noticed_at < _NOTICE_SECONDS
+
+    def watch(self, connection: MachineConnection | None = None) -> None:
+        """Call it whenever the script may have set a handler."""
+        if connection is not None and self._connection is None:
+            self._connection = connection
+            self._last_saves = connection.last_saves
+        if threading.current_thread() is not threading.main_thread():
+            return
+        for number in (signal.SIGINT, *_ENDING, *_WARNINGS):
+            own = signal.getsignal(number)
+            is_default = own == signal.SIG_DFL and number != signal.SIGINT and self._connection is not None
+            if is_default or (callable(own) and own is not signal.default_int_handler and not self._is_ours(own)):
+                signal.signal(number, partial(self._on_signal, own))
+        if self._connection is not None:
+            self._connection.publish_default_end(self._ends_by_default(signal.SIGTERM))
+
+    def _is_ours(self, handler: Any) -> bool:
+        return isinstance(handler, partial) and handler.func == self._on_signal
+
+    def _ends_by_default(self, number: int) -> bool:
+        handler: Any = signal.getsignal(number)
+        return self._is_ours(handler) and not callable(handler.args[0])
+
+    def after_fork(self) -> None:
+        """A pool ends its processes with SIGTERM."""
+        self._connection = None
+        self._held = {}
+        for number in (signal.SIGINT, *_ENDING, *_WARNINGS):
+            if self._is_ours(handler := signal.getsignal(number)) and isinstance(handler, partial):
+                signal.signal(number, handler.args[0])
+
+    def _on_signal(self, own: Any, number: int, frame: object) -> None:
+        installed: Any = signal.getsignal(number)
+        if not (self._is_ours(installed) and installed.args[0] is own):  # A later handler calls the one before it.
+            self._pass_on(own, number, frame)
+        elif time.monotonic() < self._repeats_until.get(number, 0.0):
+            return
+        elif number in _ENDING and self._can_save():
+            self._hold(number, partial(self._end, own, number, frame))
+        elif number in _ENDING:
+            self._held[number] = partial(self._end, own, number, frame)
+            self._release()
+        else:
+            if number in _WARNINGS and self._connection is not None:
+                self._connection.wish_for_save(is_last=False)
+            self._awaits_signal &= number in _WARNINGS
+            self._pass_on(own, number, frame)
+
+    def _pass_on(self, own: Any, number: int, frame: object) -> None:
+        if callable(own):
+            self._noticed_at = time.monotonic()
+            own(number, frame)
+
+    def _end(self, own: Any, number: int, frame: object) -> None:
+        if not callable(own):
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
+        if self._connection is not None and not self._connection.is_ending:
+            self._repeats_until[number] = time.monotonic() + _ARRIVAL_SECONDS
+        self._pass_on(own, number, frame)
+
+    def _can_save(self) -> bool:
+        """Return whether the script has steps that only it knows, and there is still time to save them."""
+        controller = self._controller
+        if self._connection is None or self._connection.is_ending or self._awaits_signal:
+            return False
+        if self._held and time.monotonic() >= self._held_at + HOLD_SECONDS:
+            return self._connection.is_waiting
+        has_rounds = controller.syncs.has_synced and (controller.training.is_alone or controller.all_reduce.is_enabled)
+        return self._connection.is_waiting or (has_rounds and controller.syncs.is_due_before_save)
+
+    def _hold(self, number: int, end: Callable[[], None]) -> None:
+        assert self._connection is not None
+        self._connection.wish_for_save(is_last=True)
+        if not self._held:
+            self._held_at = time.monotonic()
+            self._timer = threading.Timer(HOLD_SECONDS, os.kill, (os.getpid(), number))  # (no step may follow)
+            self._timer.daemon = True
+            self._timer.start()
+        self._held[number] = end
+
+    def _release(self) -> None:
+        held = self._held
+        self._held = {}
+        self._awaits_signal = False
+        if self._timer is not None:
+            self._timer.cancel()
+        for number in (number for number in _ENDING if number in held):
+            held[number]()
+
+    def after_sync(self) -> None:
+        """A step after the last save would be lost."""
+        if self._connection is None:
+            return
+        is_saved = self._connection.last_saves != self._last_saves
+        self._last_saves = self._connection.last_saves
+        self._awaits_signal = is_saved and threading.current_thread() is threading.main_thread()
+        if self._held and not self._can_save():
+            self._release()
+        deadline = time.monotonic() + _ARRIVAL_SECONDS
+        while self._awaits_signal and time.monotonic() < deadline:
+            time.sleep(0.01)
+        self._awaits_signal = False
