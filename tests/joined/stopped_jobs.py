@@ -27,11 +27,11 @@ from stretto.launch.hosts import run_folder
 
 _WITHOUT_VALUES = ("training_args.bin", "rng_state.pth", "hparams.yaml")
 _PROLOGUE = """
-import os, random, sys
+import os, random, signal, sys, time
 from pathlib import Path
 import numpy as np
 import torch
-from stopped_scripts import begin, install_hooks, pass_moment
+from stopped_scripts import begin, count, install_hooks, pass_moment
 from torch import nn
 
 begin()
@@ -39,12 +39,13 @@ install_hooks()
 os.makedirs("out", exist_ok=True)
 
 
-def make_steps(model, count=60, data=lambda: torch.randn(8, 4)):
+def make_steps(model, steps=60, data=lambda: torch.randn(8, 4)):
     optimizer = torch.optim.Adam(model.parameters(), 0.01)
-    for step in range(1, count + 1):
+    for step in range(1, steps + 1):
         optimizer.zero_grad()
         (loss := model(data()).square().mean()).backward()
         optimizer.step()
+        count(b"<%d>" % step)
         yield step, loss
         pass_moment()
     torch.save(model.state_dict(), "out/model.pt")
@@ -63,7 +64,7 @@ class Stop:
 class Jobs:
     """One training, alone and under ``stretto join``. It is a generated one, unless the test has a ``source``."""
 
-    def __init__(self, top, seed=0, *options, has_output=True, source="", files=(), **changes):
+    def __init__(self, top, seed=0, *options, has_output=True, source="", files=(), bucket="", **changes):
         self.training = replace(stopped_scripts.draw(seed), **changes)
         self.top = top
         self.disk = top / "disk"
@@ -72,7 +73,7 @@ class Jobs:
         if source:
             (top / "train.py").write_text(_PROLOGUE + dedent(source))
             self.script = [sys.executable, str(top / "train.py")]
-        self.options = [f"--backup=file://{top}/bucket", *["--output=out"] * has_output, *options]
+        self.options = [f"--backup={bucket or f'file://{top}/bucket'}", *["--output=out"] * has_output, *options]
         self.said = ""
         self.work = []
         print(self.training)
@@ -105,16 +106,16 @@ class Jobs:
             return forked.ForkedPopen(words, env=os.environ | environ, stdout=log, stderr=log)
 
     def run(self, stop=None, interrupt=None):
-        """Return the exit code of a job. ``interrupt`` gets the job at the moment of the stop."""
+        """Return the exit code of a job. ``interrupt`` gets the job, and stops it in a way of its own."""
         self.project.mkdir(parents=True, exist_ok=True)
         words = [sys.executable, "-m", "stretto.cli", "join", *self.options, "--", *self.script]
         job = self.start(words, self.project, stop or Stop(0), pause=0.004 if stop else 0)
         try:
-            while job.poll() is None and not (stop and stop.by != "crash" and (self.top / "marks/stop").exists()):
-                time.sleep(0.005)
             if interrupt is not None:
                 interrupt(job)
-            elif stop and stop.by == "SIGTERM":
+            while job.poll() is None and not (stop and stop.by != "crash" and (self.top / "marks/stop").exists()):
+                time.sleep(0.005)
+            if stop and stop.by == "SIGTERM":
                 job.terminate()
                 job.wait()
         finally:
@@ -122,11 +123,14 @@ class Jobs:
             print(said := (self.top / "said").read_text())
         self.said += said
         self.work.append(Counter((self.top / "tally").read_text()))
-        for heartbeat in self.top.glob("bucket/*/alive-*"):  # (the next job would wait for half a minute of silence)
-            heartbeat.unlink()
         if stop and stop.takes_disk and job.returncode:
             shutil.rmtree(self.disk)
         return job.returncode
+
+    @property
+    def step(self):
+        """The last one that the latest job has ended."""
+        return max(map(int, re.findall(r"<(\d+)>", (self.top / "tally").read_text())), default=0)
 
     def finish(self, *stops):
         """Repeat the command until it has finished."""
@@ -223,8 +227,8 @@ def list_differences(alone, joined, place=""):
 
 
 @pytest.fixture
-def jobs(monkeypatch, tmp_path):
-    """Saves and backups come every few steps of a toy, as they come every few minutes in a real training."""
+def real_pace_jobs(monkeypatch, tmp_path):
+    """Saves and backups come as they do for users."""
 
     def start(cleanup, words, *args, **options):
         return forked.start(cleanup, [word for word in words if word != "-P"], *args, **options)
@@ -238,11 +242,18 @@ def jobs(monkeypatch, tmp_path):
     monkeypatch.setattr("stretto.launch.process_groups.CleanupProcess.start", start)
     monkeypatch.setattr(command, "subprocess", SimpleNamespace(Popen=forked.ForkedPopen))
     monkeypatch.setattr(run_folder, "subprocess", SimpleNamespace(Popen=start_supervisor, DEVNULL=subprocess.DEVNULL))
+    monkeypatch.setattr("stretto.joined.backup.presence.SILENT_SECONDS", 0)  # (the test knows that a job is dead)
+    monkeypatch.setenv("FORKED", "1")
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    return lambda *args, **changes: Jobs(tmp_path, *args, **changes)
+
+
+@pytest.fixture
+def jobs(monkeypatch, real_pace_jobs):
+    """Saves and backups come every few steps of a toy, as they come every few minutes in a real training."""
     monkeypatch.setattr("stretto.joined.protocol.sync.all_reduce._MAX_STEPS_ALONE", 7)
     monkeypatch.setattr("stretto.joined.protocol.sync.all_reduce._DELAYS_ALONE", 0)
     monkeypatch.setattr("stretto.joined.machine.saving.pause_after_save", lambda *_: 0.0)
     for name in ("machine.saving._POLL_SECONDS", "machine.backup._POLL_SECONDS", "backup.pacing._MIN_SECONDS"):
         monkeypatch.setattr(f"stretto.joined.{name}", 0.03)
-    monkeypatch.setenv("FORKED", "1")
-    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    return lambda *args, **changes: Jobs(tmp_path, *args, **changes)
+    return real_pace_jobs

@@ -1,7 +1,8 @@
 """Trainings for one machine, with the habits of real scripts: ``python stopped_scripts.py SEED [NAME=VALUE...]``.
 
 Each writes its weights and its last numbers into ``result.pt`` in its folder. ``STOP_AT`` names the moment at which it
-asks the test to stop it, and ``TALLY`` a file that gets a letter for each computed pass and each loaded sample.
+asks the test to stop it, and ``TALLY`` a file that gets a letter for each computed pass and each loaded sample,
+and the number of each step.
 """
 
 import ast
@@ -128,6 +129,7 @@ class Model(nn.Module):
 
     def forward(self, words, sizes, hidden=None):
         count(b"C")
+        time.sleep(float(os.environ.get("PASS_SECONDS", "0")))
         x = self.body(self.norm(self.table(words).sum(1) * sizes)).tanh()
         if "counter" in T.habits and self.training:
             self.calls += 1
@@ -299,6 +301,7 @@ def train_plainly(model, data, held_out, folder, name):  # noqa: PLR0912
                     for mean, weight in zip(average.parameters(), model.parameters(), strict=True):
                         mean.lerp_(weight, 0.1)
             files.after_step(step := step + 1, loss, batch)
+            count(b"<%d>" % step)
             sums["loss"] += loss.item()
             sums["right"] += (logits.argmax(1) == hard(batch["labels"])).sum().item()
             if "predictions" in T.habits:
@@ -350,6 +353,7 @@ def train_with_trainer(model, data, held_out, folder, name):
 
     class Notes(TrainerCallback):
         def on_step_end(self, args, state, control, **_):
+            count(b"<%d>" % state.global_step)
             pass_moment()
 
         def on_evaluate(self, args, state, control, metrics, **_):
@@ -414,7 +418,8 @@ def train_with_lightning(model, data, held_out, folder, name):
             return torch.optim.Adam(self.parameters(), 0.02)
 
     class Notes(Callback):
-        def on_train_batch_end(self, *_):
+        def on_train_batch_end(self, trainer, *_):
+            count(b"<%d>" % trainer.global_step)
             pass_moment()
 
         def on_validation_end(self, trainer, _):

@@ -5,6 +5,7 @@ import re
 import pytest
 from stopped_jobs import Stop
 from stopped_jobs import jobs as jobs
+from stopped_jobs import real_pace_jobs as real_pace_jobs
 from test_parked_weights import large_model as large_model
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]

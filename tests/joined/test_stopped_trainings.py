@@ -8,6 +8,7 @@ import random
 import pytest
 from stopped_jobs import Stop
 from stopped_jobs import jobs as jobs
+from stopped_jobs import real_pace_jobs as real_pace_jobs
 from test_generated_trainings import SEEDS
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
