@@ -76,11 +76,13 @@ class Environment:
         conda: what conda-forge installs.
         lowest: whether the other packages have their lower bounds, or else their newest versions.
         extras: whether the optional packages are tested, too.
+        torch: a release that conda-forge lacks. Its build for CUDA takes several gigabytes.
     """
 
     conda: tuple[str, ...]
     lowest: bool = False
     extras: bool = False
+    torch: str = ""
 
 
 def lowest(requirement: str) -> str:
@@ -94,7 +96,7 @@ def name_of(requirement: str) -> str:
 TORCH, *DEPENDENCIES = PYPROJECT["project"]["dependencies"]
 ENVIRONMENTS = {
     "lowest": Environment(("python=3.11", f"py{lowest(TORCH)}=cpu*"), lowest=True, extras=True),
-    "newest-torch": Environment(("python=3.13", "pytorch=2.14.1=cpu*"), extras=True),
+    "newest-torch": Environment(("python=3.13",), extras=True, torch="torch==2.16.0"),
     "newest-python": Environment(("python=3.14", "pytorch=*=cpu*")),
 }
 OLDEST_FOR_SCRIPTS = ("python=3.10", "pytorch=2.4.1=cpu*")
@@ -164,6 +166,8 @@ class Trial:
         self._copy_tests()
         create = conda, "create", "-y", "-p", self._prefix, *CONDA_FORGE
         self._step("conda-forge", *create, *self._environment.conda)
+        if self._environment.torch:
+            self._step("PyTorch", self._uv, "pip", "install", "--python", self._python, self._environment.torch)
         self._install([*DEPENDENCIES, *EXTRAS["grpc"], *EXTRAS["zookeeper"]], wheel, *TEST_TOOLS)
         self._step("demo", "stretto", "demo")
         self._step("rejoin", "stretto", "run", "--agents", "2", "--restarts", "1", ROOT / ".ci" / "rejoin.py")
