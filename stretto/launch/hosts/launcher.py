@@ -525,8 +525,8 @@ def collect_signals(*numbers: signal.Signals) -> Iterator[list[int]]:
     def handle(number: int, _: object) -> None:
         nonlocal terminated_at
         if number != signal.SIGTERM or time.monotonic() - terminated_at > SAME_SIGNAL_SECONDS:
-            received.append(number)
-            received.sort(key=lambda one: one == signal.SIGHUP)  # (a shutdown sends both, and means the SIGTERM)
+            # SIGHUP stays last: a shutdown sends both, and means the SIGTERM.
+            received.insert(len(received) - received.count(signal.SIGHUP), number)
         terminated_at = time.monotonic() if number == signal.SIGTERM else terminated_at
 
     before = {number: signal.getsignal(number) for number in numbers}
