@@ -75,7 +75,7 @@ def test_an_old_checkpoint_of_agents_that_are_not_in_step_continues(
 
 def test_ready_made_trainings_need_nothing_that_an_old_checkpoint_lacks() -> None:
     """Names that begin with an underscore may be missing."""
-    state = TrainingStats(Mock(), 1, Mock()).state_dict()
+    state = TrainingStats(Mock(), 1, Mock(), Mock()).state_dict()
     assert {name for name in state if not name.startswith("_")} == {"seconds"}
 
 

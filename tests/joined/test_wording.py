@@ -18,7 +18,7 @@ from stretto.joined.protocol.run_state import RunConfig
 
 ROOT = Path(stretto.__file__).parent
 OWN = ["cli/join.py", "joined/**/*.py", "hooks/**/*.py", "launch/hosts/admission.py", "launch/hosts/notices.py"]
-NEVER_SAID = r"^--[a-z-]+=|with --checkpoint so that it can resume|With --link"
+NEVER_SAID = r"^--[a-z-]+=|^printf |with --checkpoint so that it can resume|With --link"
 """Arguments of other programs, and messages that only ``stretto run`` reaches."""
 
 
