@@ -212,6 +212,18 @@ def test_a_stop_in_the_evaluation_after_an_epoch_waits_for_no_step(real_pace_job
     assert find_saved_step(training.said) == 60 and not training.list_differences()
 
 
+def test_workers_that_wait_to_deliver_their_batches_end_with_their_script(real_pace_jobs, monkeypatch):
+    source = """
+        loader = torch.utils.data.DataLoader([(x, "x" * 99_999) for x in torch.randn(999, 4)], num_workers=4)
+        batches = iter(loader)
+        for _ in make_steps(nn.Linear(4, 1), int(os.environ.get("STEPS", 3)), lambda: next(batches)[0]):
+            time.sleep(0.05)
+    """
+    training = real_pace_jobs(source=source)
+    monkeypatch.setenv("STEPS", "999")
+    assert training.run(interrupt=at_step(training, 9, lambda job: job.terminate())) == 128 + signal.SIGTERM
+
+
 def test_a_pool_of_the_script_can_still_be_terminated(real_pace_jobs):
     pool = "import multiprocessing\nwith multiprocessing.Pool(1) as pool:\n    pool.apply_async(time.sleep, (1000,))"
     assert real_pace_jobs(source=LOOP + pool).run() == 0

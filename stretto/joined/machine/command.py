@@ -23,6 +23,7 @@ from stretto.core.signals import SENT_TO_ALL
 from stretto.core.user_messages import PIPE_VARIABLE
 from stretto.errors import UsageError
 from stretto.hooks.encoding import encode
+from stretto.hooks.messages.rounds import ENDS_WORKERS
 from stretto.hooks.settings import VARIABLE, Settings
 from stretto.joined.launch import Launch
 from stretto.joined.machine.escapes import Escape, EscapeSearch, check_no_container
@@ -220,6 +221,7 @@ class Command:
             if process.pid not in self._terminated:
                 self._terminated.add(process.pid)
                 with suppress(psutil.Error):
+                    process.send_signal(ENDS_WORKERS)
                     process.terminate()
         return bool(orphans)
 
