@@ -10,6 +10,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
+from torch.nn.utils.rnn import PackedSequence
 
 from ..calls.call import Call, asks_for_shape, find_target, ignores_values, name_of, selects_by_mask
 from ..calls.effects import read_effects
@@ -34,6 +35,14 @@ _READS: Final = {
     *(f"__{name}__" for name in ("array", "float", "int", "bool", "format", "repr", "reduce_ex", "contains")),
 }
 _FOR_GRADIENTS: Final = ("requires_grad_", "retain_grad", "register_hook", "__set__")
+_ALWAYS_MADE: Final = (
+    "requires_grad_",
+    "retain_grad",
+    "__set__",
+    "grad",
+    "_pack_padded_sequence",
+    "_pad_packed_sequence",
+)
 _OVERWRITING: Final = ("zero_", "fill_", "copy_")
 _PYTHON_RESULTS: Final = (float, *((np.ndarray, np.floating) if HAS_NUMPY else ()))
 _HAS_WRONG_SHAPE: Final = "_stretto_has_wrong_shape"
@@ -80,7 +89,7 @@ class Skipping:
             call = Call(run, args, kwargs, module)
             inputs = [x for x in call.other_tensors if x.requires_grad]
             self.needs_backward |= any(x.is_leaf or not any(x is y for y in stand_ins) for x in inputs)
-            result = self._skip(call, shapes)
+            result = _repack(self._skip(call, shapes), args)
         finally:
             mark(stand_ins)
         if any(isinstance(x, _PYTHON_RESULTS) for x in leaves(result)):
@@ -151,7 +160,7 @@ class Skipping:
         is_collective = (getattr(function, "__module__", None) or "").startswith("torch.distributed")
         if is_collective:
             _give_memory(stand_ins)
-        if is_small or is_collective or name_of(function) in ("requires_grad_", "retain_grad", "__set__", "grad"):
+        if is_small or is_collective or name_of(function) in _ALWAYS_MADE:
             return function(*args, **kwargs)
         call = Call(function, args, kwargs)
         if call.target is None:
@@ -215,6 +224,17 @@ class Skipping:
         """Random numbers count if the script's later batches depend on them."""
         draws_count = (self._streams.keeps_all or self._streams.keeps_orders) and not call.has_gradients
         return read_effects(call), draws_count and describe_generators()
+
+
+def _repack(result: Any, args: Any) -> Any:
+    """A recurrent layer packs its output as its input. An example has the lengths of another batch."""
+    if not (args and isinstance(args[0], PackedSequence) and type(result) is tuple):
+        return result
+    rows = len(args[0].data)
+    return tuple(
+        args[0]._replace(data=x.data[:1].expand(rows, *x.data.shape[1:])) if isinstance(x, PackedSequence) else x
+        for x in result
+    )
 
 
 def _disconnect(x: Any, inputs: list[Tensor]) -> Any:
