@@ -35,6 +35,8 @@ BACKWARD = Backward(
         # Proceeds, and then records the script's loss, or in a replay gives it the recorded value. A skipped step does
         # not proceed: its pass ends at the placeholders, and .grad gets an earlier value, which is never applied.
         Feature.REPLAY,
+        # Proceeds, and now and then notes the variables that the script's hooks change.
+        Feature.RESUME,
         # Does not proceed in another machine's turn, and .grad gets an earlier value, which is never applied. Of a
         # machine's several turns in one cycle, it keeps the gradients until the last one.
         Feature.TURN_TAKING,
@@ -181,7 +183,7 @@ RENAME = Point("os:rename", "os:replace", order=[Feature.DRY_RUN, Feature.SHARED
 REMOVE = Point("os:remove", "os:unlink", "os:rmdir", order=[Feature.SHARED_PATHS])
 RMTREE = Point("shutil:rmtree", order=[Feature.SHARED_PATHS])
 AUDIT = AuditEvents(
-    *("open", "os.mkdir", "os.remove", "os.rename", "os.rmdir", "os.truncate"),
+    *("open", "os.mkdir", "os.remove", "os.rename", "os.rmdir", "os.truncate", "os.link", "os.symlink"),
     *("shutil.copyfile", "shutil.rmtree", "sys.excepthook", "exec"),
     order=[
         Feature.RESUME,

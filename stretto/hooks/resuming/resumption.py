@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from functools import partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -22,6 +23,7 @@ from ..shared import attachments
 from ..shared.features import Feature
 from ..shared.logging import logger
 from ..shared.reasons import Cause, because
+from ..shared.torch_internals import list_hooks
 from ..shared.unrecorded import unrecorded
 from .first_steps import FirstSteps, find_difference
 from .generators import get_states, set_states
@@ -69,6 +71,7 @@ class Resumption:
         self._attached_variables: set[str] = set()
         self._of_framework: dict[str, Any] | None = None
         self._watched_calls = WeakKeyDictionary[nn.Module, int]()
+        self._watched_passes = 0
         self._has_stepped = False
         self._told_at = time.monotonic()
         self._told: set[str] = set()
@@ -82,6 +85,7 @@ class Resumption:
         self._loaders.install()
         self._files.install()
         points.BATCH.set(Feature.RESUME, self._on_batch)
+        points.BACKWARD.set(Feature.RESUME, self._backward)
         points.BACKWARD_END.set(Feature.RESUME, self._on_backward)
         points.NEW_OPTIMIZER.set(Feature.RESUME, self._on_optimizer)
         points.FIRST_UPDATE.set(Feature.RESUME, self._before_first_update)
@@ -126,6 +130,7 @@ class Resumption:
         if self._has_stepped and not self._controller.training.is_run_by_trainer:
             self.variables.forget_outer()
             self._watched_calls.clear()
+            self._watched_passes = 0
         self._first_steps.is_watching = self.is_alone
         points.MODULE_CALL.set(Feature.RESUME, self._on_module)
 
@@ -153,6 +158,12 @@ class Resumption:
             return call()
         self._watched_calls[module] = count + 1
         return self.variables.watch_call(module, call)
+
+    def _backward(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
+        if self._watched_passes >= _WATCHED_CALLS or not self.is_alone:
+            return proceed(*args, **kwargs)
+        self._watched_passes += 1
+        return self.variables.watch_backward(partial(proceed, *args, **kwargs))
 
     def _on_backward(self) -> None:
         if self._first_steps.is_watching:
@@ -268,6 +279,8 @@ class Resumption:
         variables = self.variables.describe()
         self._attached_at = self._place
         self._attached_variables = set(variables["values"])
+        self._watched_passes = 0  # A hook may begin to act only later.
+        self._watched_calls.update({one: 0 for one in self._watched_calls if any(map(list_hooks, one.modules()))})
         state = {
             "place": (*self._place, not self._rank.is_sync_in_step),
             "first steps": self._first_measures,

@@ -21,7 +21,7 @@ from ..script.history.attribute_values import write_value
 from ..script.history.attributes import is_helper, is_of_script, list_attributes, number_alike
 from ..script.model.modules import Modules
 from ..shared.optional_numpy import HAS_NUMPY, np
-from ..shared.torch_internals import count_writes, list_hooks, without_subclasses
+from ..shared.torch_internals import count_writes, list_backward_hooks, list_hooks, without_subclasses
 
 _OF_PYTORCH: Final = frozenset(vars(nn.Module()))
 _WRAPPERS: Final = ("torch.nn.parallel", "torch.distributed", "torch._dynamo", "torch.jit", "torch.fx")
@@ -139,6 +139,17 @@ class Variables:
             if name in outer:
                 self._outer[name] = outer[name]
             self._of_calls[name] = None
+        return result
+
+    def watch_backward(self, call: Callable[[], Any]) -> Any:
+        """Return ``call()``, a backward pass, and note the variables that its hooks change."""
+        modules = self._modules.list_named().values()
+        parameters = (x for module in modules for x in nn.Module.parameters(module, recurse=False))
+        outer = _list_outer(hook for owner in (*modules, *parameters) for hook in list_backward_hooks(owner))
+        before = {name: _summarize(one) for name, one in outer.items()}
+        result = call()
+        self._candidates |= outer
+        self._outer |= {name: one for name, one in outer.items() if before[name] != _summarize(one)}
         return result
 
     def _find(self, name: str) -> _Variable | None:

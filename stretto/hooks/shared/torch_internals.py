@@ -177,6 +177,14 @@ def has_hooks(module: nn.Module) -> bool:
     return bool(module._forward_hooks) or has_backward_hooks(module)
 
 
+def list_backward_hooks(owner: object) -> list[Any]:
+    """Return those of a module or of a tensor."""
+    tables = (
+        getattr(owner, name, None) for name in ("_backward_hooks", "_backward_pre_hooks", "_post_accumulate_grad_hooks")
+    )
+    return [hook for table in tables if table for hook in table.values()]
+
+
 def list_hooks(module: nn.Module) -> list[Any]:
     kinds = (module._forward_pre_hooks, module._forward_hooks, module._backward_pre_hooks, module._backward_hooks)
     return [hook for hooks in kinds for hook in hooks.values()]
