@@ -50,6 +50,19 @@ def make_steps(model, steps=60, data=lambda: torch.randn(8, 4)):
         pass_moment()
     torch.save(model.state_dict(), "out/model.pt")
 """
+_SHELL = """
+import os, sys
+from stopped_scripts import begin, run_children
+
+begin()
+del sys.argv[0]
+
+
+def train(*words):
+    if code := run_children([(words, {})]):
+        sys.exit(code)
+"""
+"""Begins a program that has no hooks, as a shell script has none."""
 
 
 @dataclass(frozen=True)
@@ -64,7 +77,7 @@ class Stop:
 class Jobs:
     """One training, alone and under ``stretto join``. It is a generated one, unless the test has a ``source``."""
 
-    def __init__(self, top, seed=0, *options, has_output=True, source="", files=(), bucket="", **changes):
+    def __init__(self, top, seed=0, *options, has_output=True, source="", shell="", files=(), bucket="", **changes):
         self.training = replace(stopped_scripts.draw(seed), **changes)
         self.top = top
         self.disk = top / "disk"
@@ -73,6 +86,9 @@ class Jobs:
         if source:
             (top / "train.py").write_text(_PROLOGUE + dedent(source))
             self.script = [sys.executable, str(top / "train.py")]
+        if shell:
+            (top / "shell.py").write_text(_SHELL + dedent(shell))
+            self.script = [sys.executable, str(top / "shell.py"), str(top / "train.py")]
         self.options = [f"--backup={bucket or f'file://{top}/bucket'}", *["--output=out"] * has_output, *options]
         self.said = ""
         self.work = []

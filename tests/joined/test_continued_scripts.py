@@ -1,6 +1,8 @@
 """What one machine does when its job is repeated, in the cases that the generated trainings do not have."""
 
+import os
 import re
+import time
 
 import pytest
 from stopped_jobs import Stop
@@ -34,6 +36,28 @@ def test_a_replay_computes_and_loads_few_of_the_finished_steps(jobs, changes):
     assert training.work[1]["L"] < 0.5 * training.work_alone["L"]
 
 
+@pytest.mark.parametrize("width", [4, 512])
+def test_a_replay_skips_a_recurrent_layer_that_the_loop_calls_with_packed_sequences(jobs, width):
+    source = f"""
+        torch.manual_seed(0)
+        embedding, lstm = nn.Embedding(9, {width}), nn.LSTM({width}, {width} // 2, batch_first=True)
+        lstm.register_forward_hook(lambda *_: count(b"C"))
+        optimizer = torch.optim.Adam([*embedding.parameters(), *lstm.parameters()])
+        for step in range(60):
+            lengths = torch.randint(5, 12, [8])
+            x = embedding(torch.randint(9, [8, int(lengths.max())]))
+            output, _ = lstm(nn.utils.rnn.pack_padded_sequence(x, lengths, batch_first=True, enforce_sorted=False))
+            optimizer.zero_grad()
+            nn.utils.rnn.pad_packed_sequence(output)[0].square().mean().backward()
+            optimizer.step()
+            pass_moment()
+        torch.save(lstm.state_dict(), "out/model.pt")
+    """
+    training = jobs(source=source)
+    training.finish(Stop(0.8))
+    assert is_as_alone(training) and training.work[1]["C"] < 30
+
+
 def test_the_first_job_says_why_a_replay_would_load_all_batches(jobs):
     training = jobs(augments="numpy", habits=("mixes",))
     training.run(Stop(0.4))
@@ -56,6 +80,13 @@ def test_a_script_without_seeds_draws_what_it_drew_at_its_first_start(jobs):
     training.finish(Stop(0.5, takes_disk=True))
     first, second = re.findall("drawn .*", training.said)
     assert first == second and training.claims_match
+
+
+def test_the_processes_of_a_command_draw_different_numbers(jobs):
+    source = "print('drawn', np.random.default_rng().random())\nif sys.argv[1:]:\n    list(make_steps(nn.Linear(4, 1)))"
+    training = jobs(source=source, shell="train(), train(), train('now')")
+    training.finish()
+    assert len(set(re.findall("drawn .*", training.said))) == 3
 
 
 def test_a_restart_with_other_inputs_says_so_and_claims_nothing(jobs):
@@ -120,15 +151,102 @@ def test_a_log_that_the_jobs_of_a_sweep_share_loses_no_line(jobs):
     assert "other programs append to 'sweep.txt'" in training.said
 
 
+def test_hidden_files_stay_on_a_volume_that_outlasts_its_container(jobs, monkeypatch, tmp_path):
+    monkeypatch.setattr("stretto.hooks.files.rewind._find_disk", lambda path: "volume" in path.parts)
+    (log := tmp_path / "volume/logs/log.txt").parent.mkdir(parents=True)
+    training = jobs(source=LOOP + f"    print(step, file=open({str(log)!r}, 'a'), flush=True)")
+    alone = log.read_text()
+    log.unlink()
+    training.run(Stop(0.8))
+    before = log.read_text()
+    training.run(Stop(0.3, "power cut", takes_disk=True))
+    assert [path.read_text() for path in tmp_path.glob("volume/.stretto-files-*/**/log.txt")] == [before]
+    training.finish()
+    assert log.read_text() == alone and [path.name for path in tmp_path.glob("volume/*")] == ["logs"]
+
+
+def test_a_script_that_counts_folders_does_not_overwrite_a_later_run(jobs):
+    source = "os.makedirs('runs', exist_ok=True)\nfolder = Path('runs', f'exp{len(os.listdir(\"runs\"))}')\n"
+    source += "folder.mkdir(exist_ok=True)\nlog = open(folder / 'log.txt', 'w')\n"
+    training = jobs(source=source + LOOP + "    print(step, file=log, flush=True)")
+    training.run(Stop(0.6))
+    (other := training.project / "runs/exp1/log.txt").parent.mkdir()
+    other.write_text("of another run")
+    assert training.run() and "picked 'runs/exp1', which belongs to another run" in training.said
+    training.finish()
+    assert other.read_text() == "of another run" and training.claims_match
+    assert (training.project / "runs/exp2/log.txt").read_text() == (
+        training.top / "alone/runs/exp0/log.txt"
+    ).read_text()
+
+
+def test_what_another_program_has_written_into_a_file_of_the_run_is_kept(jobs):
+    training = jobs(source=LOOP + "    Path('results.txt').write_text(str(step))")
+    training.run(Stop(0.6))
+    (table := training.project / "results.txt").write_text("of another run")
+    os.utime(table, (time.time() + 60,) * 2)
+    training.finish()
+    copy = re.search(r"has changed 'results.txt'.* is in '(.*)'", training.said)[1]
+    assert (training.project / copy).read_text() == "of another run" and table.read_text() == "60"
+
+
 def test_a_result_that_was_lost_with_the_disk_is_named_and_not_invented(jobs):
     source = "model = nn.Linear(4, 1)\nfor step, _ in make_steps(model):\n    if step == 10:\n"
     training = jobs(source=SEEDED + source + "        torch.save(model.state_dict(), 'best.pt')")
-    training.finish(Stop(0.7, takes_disk=True))
+    training.finish(Stop(0.5, takes_disk=True), Stop(0.8))
     assert "'best.pt' got lost with an earlier machine" in training.said and not training.claims_match
     assert not (training.project / "best.pt").exists()
 
 
+def test_a_link_to_the_latest_checkpoint_is_replaced_as_alone(jobs):
+    source = """
+        torch.manual_seed(0)
+        for step, _ in make_steps(model := nn.Linear(4, 1)):
+            if step % 40 == 1:
+                torch.save(model.state_dict(), f"{step}.pt")
+                if os.path.exists("latest.pt"):
+                    os.remove("latest.pt")
+                os.symlink(f"{step}.pt", "latest.pt")
+    """
+    training = jobs(source=source)
+    training.finish(Stop(0.5))
+    assert is_as_alone(training)
+
+
+def test_a_shell_that_moves_each_model_of_a_sweep_gets_the_right_ones(jobs):
+    source = "torch.manual_seed(len(sys.argv[1]))\nlist(make_steps(nn.Linear(4, 1), 40))"
+    training = jobs(
+        source=source,
+        has_output=False,
+        shell="for x in 'a', 'bb':\n    train(x)\n    os.rename('out/model.pt', x + '.pt')",
+    )
+    training.finish(Stop(0.8))
+    assert is_as_alone(training) and "training 1 of this command had finished" in training.said
+
+
 # Whatever outlives a replay
+
+
+@pytest.mark.parametrize(
+    "register", ["model.register_full_backward_hook", "model.weight.register_hook", "model.register_forward_hook"]
+)
+def test_what_a_hook_collects_is_restored_also_if_it_begins_late(jobs, register):
+    source = f"""
+        torch.manual_seed(0)
+        model, calls, step = nn.Linear(4, 1), torch.zeros(1), 0
+
+        def hook(*_):
+            if step > 9:
+                calls.add_(1)
+
+        {register}(hook)
+        for step, _ in make_steps(model):
+            pass
+        torch.save(calls, "out/calls.pt")
+    """
+    training = jobs(source=source)
+    training.finish(Stop(0.7))
+    assert is_as_alone(training)
 
 
 def test_a_loop_that_trains_on_what_a_replay_has_imitated_is_trained_again(jobs):

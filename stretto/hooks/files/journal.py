@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import math
 import os
+import re
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
@@ -16,6 +18,8 @@ from .config import ResumeConfig
 RECENT: Final = "recent-"
 """Begins the folders with the small files that the script has replaced since a sync point."""
 _OUTPUT: Final = "{output}"
+_KEEPS_FOLDERS: Final = "keeps-folders"
+_NUMBER: Final = re.compile(r"\d+")
 _DATA_BYTES: Final = 1 << 20
 """A setup that writes more has prepared data, which would take long to prepare again."""
 
@@ -110,6 +114,38 @@ class Journal:
     def is_rewound(self) -> bool:
         """Whether the run's files are hidden from a script that has yet to arrive at the save."""
         return os.path.exists(self.folder / "rewound")
+
+    @property
+    def last_write(self) -> float:
+        """When the command has last begun to write a file; infinite on another disk."""
+        with suppress(OSError):
+            return self._file.stat().st_mtime
+        return math.inf
+
+    def note_write(self) -> None:
+        with suppress(FileNotFoundError):
+            os.utime(self._file)
+
+    # The numbered folders of other runs
+
+    @property
+    def keeps_folders(self) -> bool:
+        """Whether the run's folders stay in sight, because the script counts them to name its own."""
+        return os.path.exists(self.folder / _KEEPS_FOLDERS)
+
+    def keep_folders(self) -> None:
+        (self.folder / _KEEPS_FOLDERS).touch()
+
+    def find_other_run(self, path: Path) -> Path | None:
+        """Return the path of another run that a replay would write to. It has the name of ours, but another number."""
+        if path in self.written:
+            return None
+        for top in (top for top in (path, *path.parents) if top not in self.written and _NUMBER.search(top.name)):
+            own = (one for one, written in self.written.items() if written.is_new and one not in self.replayed)
+            name = _NUMBER.sub("", top.name)
+            if top.exists() and any(one.parent == top.parent and _NUMBER.sub("", one.name) == name for one in own):
+                return top
+        return None
 
     # Names
 

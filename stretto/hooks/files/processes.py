@@ -79,21 +79,28 @@ class CommandProcess:
 
     def _choose_name(self) -> str:
         """The arguments name it, and its number among the processes with these arguments."""
-        arguments = f"{crc32(ascii(sys.orig_argv[1:]).encode()):08x}"
+        return self._count(f"{crc32(ascii(sys.orig_argv[1:]).encode()):08x}")
+
+    def _choose_seed(self) -> int:
+        """Processes need different ones. Their arguments do not count, since those may have a date."""
+        machine = (self.attachments.read(attachments.FIRST_START) or {}).get("machine", 0)
+        program = next((word for word in sys.orig_argv[1:] if not word.startswith("-")), "")
+        start = self._count(f"seed-{crc32(os.fsencode(os.path.basename(program))):08x}")
+        return derive_seed(self._config.seed, machine, crc32(f"{start} {os.environ.get('RANK', '')}".encode()))
+
+    def _count(self, key: str) -> str:
+        """Return the key, with the number of this process among those that have it."""
         for number in count():
             with suppress(FileExistsError):
-                (self._marks / f"{arguments}-{number}-{os.environ.get('RANK', '0')}").touch(exist_ok=False)
+                (self._marks / f"{key}-{number}-{os.environ.get('RANK', '0')}").touch(exist_ok=False)
                 break
-        return f"{arguments}-{number - int(os.environ.get('TORCHELASTIC_RESTART_COUNT', '0'))}"
+        return f"{key}-{number - int(os.environ.get('TORCHELASTIC_RESTART_COUNT', '0'))}"
 
     def install(self) -> None:
         if self.is_known and not self._is_child:
             self._skip()
         if not self._is_child:
-            machine = (self.attachments.read(attachments.FIRST_START) or {}).get("machine", 0)
-            ENTROPY.install(
-                derive_seed(self._config.seed, machine, self.number, crc32(os.environ.get("RANK", "").encode()))
-            )
+            ENTROPY.install(self._choose_seed())
         self.watch.install()
         if self._config.is_only_machine and not (self._is_child or self.is_finished):
             atexit.register(self._on_exit)
@@ -136,6 +143,8 @@ class CommandProcess:
             left = {"files": self.files.describe(), "output": "".join(self._output), "time": time.time()}
             self.attachments.write(f"{attachments.PROCESS}-{self.name}", left)
             self.watch.end_training()
+            self.watch.journal.refresh()
+            self.files.keep_versions()
 
     def _skip(self) -> None:
         """Return only if the process must run after all."""

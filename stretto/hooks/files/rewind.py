@@ -17,18 +17,21 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, Final
 
-from ..shared.saved_files import sample_digest
+from ..shared.saved_files import MAX_SETTINGS_BYTES, sample_digest
 from .journal import RECENT, Journal, Written
-from .undo_log import ARCHIVE, list_open_files, move_file, walk_files
+from .undo_log import ARCHIVE, link_or_copy, list_open_files, move_file, walk_files
 
 _VARYING: Final = re.compile(r"tmp\w{8}|[a-zA-Z]*\d[a-zA-Z\d]*")
 """Matches the parts of a name that may be a date, a number or a random text."""
 _RECENT_SECONDS: Final = 1800.0
 """The last save is younger, unless saving takes minutes."""
 _SNIFFED_BYTES: Final = 4096
+_WRITING_SECONDS: Final = 2.0
+_HIDDEN: Final = "hidden"
 
 
 @dataclass
@@ -62,7 +65,7 @@ class RunFiles:
     def __init__(self, journal: Journal, counts: Callable[[Path], bool]) -> None:
         self._journal = journal
         self._counts = counts
-        self._hidden = journal.folder / "hidden"
+        self._stores: dict[Path, Path] = {}
         self._later = journal.folder / "later"
         self._digests: dict[Path, tuple[tuple[int, int], str]] = {}
 
@@ -88,23 +91,43 @@ class RunFiles:
         return {self._journal.renamed.get(path, path): one for path, one in saved}
 
     def _place_of(self, path: Path) -> Path:
-        return self._hidden / path.relative_to("/")
+        return self._find_store(path.parent) / path.relative_to("/")
+
+    def _find_store(self, folder: Path) -> Path:
+        """Return where the files of a folder are hidden. They stay on their disk, which may outlast the journal's."""
+        if folder not in self._stores:
+            own = self._journal.folder
+            disk = _find_disk(folder)
+            on_disk = takewhile(lambda one: _find_disk(one) == disk, (folder, *folder.parents))
+            tops = [one for one in on_disk if os.access(one, os.W_OK)] if disk != _find_disk(own) else []
+            self._stores[folder] = (tops[-1] / own.name if tops else own) / _HIDDEN
+        return self._stores[folder]
+
+    def _list_stores(self) -> set[Path]:
+        folders = {self._journal.folder, *(path.parent for path in self._journal.written)}
+        return set(map(self._find_store, folders | {Path(self._journal.config.output or self._journal.folder)}))
 
     def _list_hidden(self) -> dict[Path, Path]:
-        return {"/" / place.relative_to(self._hidden): place for place in walk_files(self._hidden)}
+        return {"/" / place.relative_to(store): place for store in self._list_stores() for place in walk_files(store)}
 
     # Before the start
 
-    def hide(self, described: Mapping[str, Any], saved_at: float, added: Collection[Path]) -> None:
-        """``described``: the files of the save. ``added``: all that ``--output`` has got since the first start."""
+    def hide(self, described: Mapping[str, Any], saved_at: float, added: Collection[Path]) -> dict[Path, Path]:
+        """Hide the files of the run. Return those that another program has changed, with the copies that are kept.
+
+        ``described``: the files of the save. ``added``: all that ``--output`` has got since the first start.
+        """
         journal = self._journal
         journal.refresh()
+        copies = {path: self._archive(path, _copy) for path in self._list_changed_by_others()}
         saved = self._read(described)
         for path in () if journal.written else added:  # (this is another disk, and the backup is later than the save)
             if path not in saved and path.lstat().st_mtime > saved_at:
                 journal.add("written", path, Written(is_folder=path.is_dir(), is_of_training=True))
         for path in saved.keys() - journal.written.keys():
             journal.add("written", path, {key: vars(saved[path])[key] for key in vars(Written())})
+        journal.refresh()
+        self._return_hidden()  # (from a job whose journal is lost)
         for path in filter(os.path.isfile, journal.written):
             if journal.written[path].is_appended and journal.has_foreign_lines(path, path.stat().st_size):
                 journal.add("written", path, Written(is_shared=True))
@@ -112,17 +135,27 @@ class RunFiles:
         journal.add("hidden")
         journal.refresh()
         (journal.folder / "rewound").touch()
+        for store in self._list_stores():
+            store.parent.mkdir(mode=0o700, exist_ok=True)
         results = journal.list_results()
         results |= {path: Written(is_folder=path.is_dir()) for path in added if path not in journal.written}
         for path, one in sorted(results.items(), reverse=True):
             if one.is_folder:
                 self._place_of(path).mkdir(parents=True, exist_ok=True)
-                with suppress(OSError):
-                    path.rmdir()
+                if not journal.keeps_folders:
+                    with suppress(OSError):
+                        path.rmdir()
             elif self._counts(path):
                 self._hide_file(path)
         for path in (path for path, one in results.items() if not one.is_new and path not in added):
             self._show_original(path, results[path])
+        return copies
+
+    def _list_changed_by_others(self) -> list[Path]:
+        """The runs of a sweep may all update one table. The command itself writes a small file in a moment."""
+        since = self._journal.last_write + _WRITING_SECONDS
+        files = (path for path, one in self._journal.list_results().items() if not one.is_stream and path.is_file())
+        return [path for path in files if path.stat().st_size <= MAX_SETTINGS_BYTES and path.stat().st_mtime > since]
 
     def _hide_file(self, path: Path) -> None:
         if os.path.isfile(path) or os.path.islink(path):
@@ -153,13 +186,16 @@ class RunFiles:
                     path.rmdir() if one.is_folder else path.unlink()
 
     def _return_hidden(self, rename: Callable[[Path], Path] = Path) -> None:
-        for folder, _, _ in os.walk(self._hidden):
-            rename("/" / Path(folder).relative_to(self._hidden)).mkdir(parents=True, exist_ok=True)
+        stores = self._list_stores()
+        for store in stores:
+            for folder, _, _ in os.walk(store):
+                rename("/" / Path(folder).relative_to(store)).mkdir(parents=True, exist_ok=True)
         for path, place in self._list_hidden().items():
             if path in self._journal.written and self._journal.written[path].is_appended:
                 self._journal.note_end(path, place.lstat().st_size)
             move_file(place, rename(path))
-        shutil.rmtree(self._hidden, ignore_errors=True)
+        for store in stores:
+            shutil.rmtree(store if store.parent == self._journal.folder else store.parent, ignore_errors=True)
 
     # During the replay
 
@@ -189,16 +225,21 @@ class RunFiles:
         return result
 
     def list_lost(self, described: Mapping[str, Any]) -> list[Path]:
-        """Return the files of which :meth:`show` would find no version."""
+        """Return the files of which :meth:`show` would not find the described version."""
+        self._journal.refresh()
         files = ((path, one) for path, one in self._read(described).items() if not one.is_folder)
-        lacking = ((path, one) for path, one in files if not any(map(os.path.lexists, (path, self._place_of(path)))))
-        return [path for path, one in lacking if self._find_version(path, one) is None]
+        return [path for path, one in files if not _has(path, one) and self._find_version(path, one) is None]
+
+    def keep_versions(self) -> None:
+        """Call it when a process has ended its training. A shell may move its files out of the journal's sight."""
+        for path in filter(os.path.isfile, self._journal.list_results()):
+            link_or_copy(path, self._journal.folder / "kept" / repr(self._journal.boundary) / path.relative_to("/"))
 
     def _find_version(self, path: Path, saved: SavedFile) -> Path | None:
         """The script may have renamed the file since."""
         if _has(self._place_of(path), saved):
             return self._place_of(path)
-        others = (*walk_files(self._journal.folder / "kept"), *walk_files(self._hidden)) if saved.size else ()
+        others = (*walk_files(self._journal.folder / "kept"), *self._list_hidden().values()) if saved.size else ()
         return next((one for one in others if _has(one, saved)), None)
 
     # At the save
@@ -276,10 +317,11 @@ class RunFiles:
                 with suppress(OSError):
                     self._place_of(path).rmdir()
 
-    def _archive(self, file: Path) -> None:
+    def _archive(self, file: Path, transfer: Callable[[Path, Path], None] = move_file) -> Path:
         """The output itself must stay as the script has it."""
         moment = time.strftime("%Y%m%d-%H%M%S", time.localtime(file.lstat().st_mtime))
-        move_file(file, self._journal.folder.parent / ARCHIVE / moment / file.name)
+        transfer(file, target := self._journal.folder.parent / ARCHIVE / moment / file.name)
+        return target
 
     def _drop_repeated(self, describe: Callable[[str], str] = str) -> None:
         repeated = {describe(str(path)) for path in self._journal.replayed}
@@ -332,6 +374,10 @@ def mask(name: str) -> str:
     ('log-#_#.csv', '#')
     """
     return _VARYING.sub("#", name)
+
+
+def _find_disk(path: Path) -> int:
+    return next(filter(os.path.isdir, (path, *path.parents))).stat().st_dev
 
 
 def _has(path: Path, saved: SavedFile) -> bool:

@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from ..intercept import points
 from ..intercept.patch import Function, replace, replace_raw_write
+from ..shared.errors import UsageError
 from ..shared.features import Feature
 from ..shared.import_watch import when_imported
 from ..shared.logging import logger
@@ -101,6 +102,8 @@ class FileWatch:
                 self._note(path, is_folder=True)
             case "os.remove", (name, folder):
                 self._note(resolve(name, folder))
+            case "os.symlink" | "os.link", (_, name, *_, folder):
+                self._note(resolve(name, folder))
             case "os.rename", (source, target, source_folder, target_folder):
                 self._before_rename(resolve(source, source_folder), resolve(target, target_folder))
 
@@ -142,6 +145,9 @@ class FileWatch:
     def _note_and_keep(self, path: Path, truncates: bool, known: dict[str, bool]) -> None:
         journal = self.journal
         journal.refresh()
+        journal.note_write()
+        if journal.is_rewound and (other := journal.find_other_run(path)) is not None:
+            self._spare_other_run(other)
         found = path.lstat() if os.path.lexists(path) else None
         if found is not None and not (stat.S_ISREG(found.st_mode) or stat.S_ISLNK(found.st_mode)):
             return
@@ -157,6 +163,15 @@ class FileWatch:
         old = journal.replayed.get(path)
         if old is None or any(vars(new)[key] > vars(old)[key] for key in _FLAGS):
             journal.add("written", path, new)
+
+    def _spare_other_run(self, path: Path) -> None:
+        """End the script before it writes there."""
+        remedy = "Move that away until this run has finished, and repeat" if self.journal.keeps_folders else "Repeat"
+        self.journal.keep_folders()
+        raise UsageError(
+            f"the restarted script has picked {os.path.relpath(path)!r}, which belongs to another run. {remedy} the "
+            "command, so that it picks a new name"
+        )
 
     def _keep(self, path: Path, found: os.stat_result, *, truncates: bool) -> None:
         """Keep what the first start has found, and what a finished training has left."""

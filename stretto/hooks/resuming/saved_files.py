@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ..files.processes import CommandProcess
-from ..files.rewind import Restored
+from ..files.rewind import Restored, SavedFile
 from ..intercept import points
 from ..intercept.patch import Function, replace
 from ..shared import attachments
@@ -44,6 +44,7 @@ class SavedFiles:
         self._wrong: dict[Path, int] = {}
         """The times of the files that are not the run's; 0 for a lost one."""
         self._pid = os.getpid()
+        self._awaits_files = self._watch.journal.is_rewound
 
     def install(self) -> None:
         points.SAVE.set(Feature.RESUME, self._save)
@@ -74,6 +75,8 @@ class SavedFiles:
         """Add the files to the next save."""
         files = self.describe()
         with self._watch.paused():
+            for path in filter(self._is_wrong, self._wrong):  # No file fits these, so the next job knows of them too.
+                files[self._watch.journal.name_of(path)] = vars(SavedFile(is_of_training=True, size=-1))
             used = self._watch.journal.list_used()
             self._process.attachments.write(attachments.FILES, {"files": files, "used": used, "time": time.time()})
 
@@ -110,12 +113,17 @@ class SavedFiles:
             self._follow(restored)
             self._tell(restored)
             atexit.register(self._on_exit)
+        elif is_first_rank and self._awaits_files:
+            logger.warning("another job has put back the files of this run too early. The replay may have changed them")
+            self._on_wrong_read("")
+        self._awaits_files = False
         wait_for_ranks()
         self._watch.go_to_ends()
         self._watch.flush()
 
     def give_up_hidden(self) -> None:
         """Call it when a training begins anew."""
+        self._awaits_files = False
         if self._watch.journal.is_rewound:
             with self._watch.paused():
                 self._process.files.give_up_hidden()

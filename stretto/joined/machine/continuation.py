@@ -6,6 +6,7 @@ import math
 import mmap
 import os
 import shutil
+import socket
 import time
 import zlib
 from contextlib import ExitStack, suppress
@@ -36,6 +37,8 @@ from stretto.launch.state_folder import state_folder
 
 _JOURNAL: Final = f"{OWN}files-"
 _SAVED: Final = "saved"
+_HOST: Final = "host"
+_REPLAY_SECONDS: Final = 6 * 3600.0
 _FOUND: Final = Written(is_new=False)
 _OF_COMMAND: Final = (attachments.FIRST_START, attachments.FINISHED, attachments.PROCESS)
 """The attachments that outlast a training."""
@@ -155,7 +158,8 @@ class Continuation:
                     continue
                 files = _files_of(Journal(replace(config, journal=str(folder))))
                 if not (folder / owner).exists():
-                    files.put_back()
+                    if not _may_replay_elsewhere(folder):
+                        files.put_back()
                 elif config.is_only_machine and not (own.exists() or self.has_save or (folder / _SAVED).exists()):
                     folder.rename(own)
                     self._must_rewind = True
@@ -163,6 +167,7 @@ class Continuation:
                     files.close()
         own.mkdir(mode=0o700, exist_ok=True)
         (own / owner).touch()
+        (own / _HOST).write_text(socket.gethostname(), encoding="utf-8")
         self._lock.enter_context(lock_file(own / "lock"))
         self._journal = Journal(config)
         if self.has_save:
@@ -182,7 +187,11 @@ class Continuation:
             counts = FileWatch(journal).counts
             added = {present[name] for name in present.keys() - set(first["output"]) if counts(present[name])}
             saved = self._attachments.read(attachments.FILES) or {"files": {}, "time": math.inf}
-            _files_of(journal).hide(saved["files"], saved["time"], added)
+            for path, copy in _files_of(journal).hide(saved["files"], saved["time"], added).items():
+                logger.warning(
+                    f"another program has changed {os.path.relpath(path)!r}. The run continues with its own version, "
+                    f"and the other one is in {os.path.relpath(copy)!r}"
+                )
         self._must_rewind = False
 
     def note_save(self) -> None:
@@ -221,6 +230,14 @@ class Continuation:
     def close(self) -> None:
         self._lock.close()
         shutil.rmtree(self._folder, ignore_errors=True)
+
+
+def _may_replay_elsewhere(folder: Path) -> bool:
+    """A shared disk may not show the lock of a job on another host."""
+    with suppress(OSError):
+        is_recent = time.time() - (folder / _HOST).stat().st_mtime < _REPLAY_SECONDS
+        return is_recent and (folder / _HOST).read_text(encoding="utf-8") != socket.gethostname()
+    return False
 
 
 def _files_of(journal: Journal) -> RunFiles:
