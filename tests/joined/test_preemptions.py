@@ -101,7 +101,9 @@ def run_storm(training, rng, stops, monkeypatch):
         pause, grace = rng.choice([0, 0, 0.02, 0.2]), rng.choice([GRACE, GRACE, rng.uniform(0, 0.5)])
         print(f"after step {training.step}: {numbers} to {order}, {pause} s apart; SIGKILL after {grace:.2f} s")
         preempt(job, numbers, lambda processes: ORDERS[order](processes, rng), pause, grace)
-        reached = max(saved, training.step) if grace == GRACE else None
+        # A job that has made no step owes nothing for what an earlier SIGKILL has kept from the backup.
+        is_judged = grace == GRACE and (training.step > saved or reached is not None)
+        reached = max(saved, training.step) if is_judged else None
 
     for _ in range(stops):
         training.run(interrupt=interrupt)

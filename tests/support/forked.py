@@ -65,6 +65,7 @@ class ForkedPopen(subprocess.Popen[bytes]):
         pipes, (start_new_session, process_group) = options[9:15], options[-2:]
 
         def prepare() -> None:
+            _reset_signals()
             if start_new_session:
                 os.setsid()
             elif process_group >= 0:
@@ -110,11 +111,18 @@ def start(
         replica_processes.subprocess = SimpleNamespace(Popen=ForkedPopen)  # type: ignore[attr-defined]
         _run_child(rest, environ, write_ends or (1, 2), descriptors)
 
-    pid = fork(run_leader)
+    pid = fork(run_leader, _reset_signals)
     for fd in write_ends:
         os.close(fd)
     os.setpgid(pid, pid)
     return process_groups.ProcessGroup(Leader(pid, read_ends))  # type: ignore[arg-type]
+
+
+def _reset_signals() -> None:
+    """Do what ``exec`` does. Otherwise the child would miss a signal until it sets a handler of its own."""
+    for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
+        if callable(signal.getsignal(number)):
+            signal.signal(number, signal.SIG_DFL)
 
 
 @cache

@@ -26,6 +26,7 @@ from stretto.joined.launch import Launch
 from stretto.joined.machine.adapter import Connection
 from stretto.joined.machine.disk import ThisDisk
 from stretto.joined.machine.driver import make_machine
+from stretto.joined.machine.script import RunningScript
 from stretto.joined.machine.warnings import pass_on_warnings
 from stretto.joined.protocol.machine import Machine
 from stretto.joined.protocol.start import CommandFailed
@@ -36,6 +37,7 @@ _LEAVE_SECONDS: Final = 5.0
 """How long a stopped machine waits for the round in progress, after its command has ended."""
 _BLAME_SECONDS: Final = 30.0
 _STUCK_SECONDS: Final = 5.0
+_POLL_SECONDS: Final = 0.1
 
 
 class _Stop:
@@ -62,16 +64,23 @@ class _Stop:
         self._is_requested.wait()
         assert self.disk is not None
         self.disk.wait_for_copy()
-        if (script := self.disk.script) is not None:
-            script.terminate(self.exit_code - 128)
-            stuck_at = time.monotonic() + _STUCK_SECONDS
-            while not script.has_exited:
-                time.sleep(0.1)
-                if self.exit_code == 128 + signal.SIGTERM and time.monotonic() > stuck_at:
-                    script.kill_if_stuck()
-        time.sleep(_LEAVE_SECONDS)
+        ended = None
+        leaves_at = time.monotonic() + _LEAVE_SECONDS
+        while time.monotonic() < leaves_at:  # (a command may have been starting when the signal came)
+            if (script := self.disk.script) is not None and script is not ended:
+                self._end(ended := script)
+                leaves_at = time.monotonic() + _LEAVE_SECONDS
+            time.sleep(_POLL_SECONDS)
         self.disk.close()
         os._exit(self.exit_code)
+
+    def _end(self, script: RunningScript) -> None:
+        script.terminate(self.exit_code - 128)
+        stuck_at = time.monotonic() + _STUCK_SECONDS
+        while not script.has_exited:
+            time.sleep(_POLL_SECONDS)
+            if self.exit_code == 128 + signal.SIGTERM and time.monotonic() > stuck_at:
+                script.kill_if_stuck()
 
 
 def _open_gpu(index: int) -> torch.device:

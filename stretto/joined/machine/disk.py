@@ -499,6 +499,8 @@ class ThisDisk(Disk):
         self._found = None
         if saved is not None and loads:
             if self._model.slots:
+                if self._saver is not None:
+                    self._saver.save_now()
                 self.advance(RunState)  # (meanwhile, the weights belong to no state)
                 self._model.go_back(saved)
             else:

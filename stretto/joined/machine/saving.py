@@ -120,6 +120,10 @@ class Saver:
         self._after_urgent = afterward
         self._woken.set()
 
+    def save_now(self) -> None:
+        """Call it before the state is replaced. A stop may follow before the next round."""
+        self._save()
+
     def close(self, *, saves: bool) -> None:
         """Any thread may call it."""
         self._closed.set()
