@@ -2,7 +2,6 @@
 
 import csv
 import json
-import math
 import os
 import re
 import shutil
@@ -221,7 +220,8 @@ def read_file(path):
         return {key: content[key] for key in ("state_dict", "optimizer_states")} if path.suffix == ".ckpt" else content
     if path.name == "trainer_state.json":
         state = json.loads(path.read_text())
-        return [[entry.get(key) for key in ("step", "loss", "eval_loss")] for entry in state["log_history"]]
+        logs = [[entry.get(key) for key in ("step", "loss", "eval_loss")] for entry in state["log_history"]]
+        return [*logs, state["total_flos"]]
     if path.name == "metrics.csv":
         return list(csv.DictReader(path.read_text().splitlines()))
     return re.sub(rb"(?m)^[\d.]+ \| ", b"", path.read_bytes()).splitlines()
@@ -237,8 +237,6 @@ def list_differences(alone, joined, place=""):
         return [one for differences in found for one in differences[:1]]
     if torch.is_tensor(alone) and torch.is_tensor(joined):
         return [] if torch.equal(alone, joined) else [f"{place}: other values"]
-    if isinstance(alone, float) and isinstance(joined, float) and math.isclose(alone, joined, rel_tol=1e-6):
-        return []  # (Trainer adds up the losses of a step in another order)
     return [] if type(alone) is type(joined) and alone == joined else [f"{place}: {alone!r:.200} != {joined!r:.200}"]
 
 

@@ -243,6 +243,7 @@ class _Training:
         trainer = self._trainer
         control = self._trainer.control
         context = self._context
+        self._step.correct_sum(tr_loss)
         if control.should_training_stop or (
             self._controller.division.is_in_lockstep and (control.should_save or control.should_evaluate)
         ):

@@ -62,7 +62,7 @@ class SharedMicroBatches:
         """Empty unless all micro-batches are loaded."""
         self._planned_steps = 0
         self._repeats_batches = False
-        self._loss: Tensor | float = 0.0
+        self._losses: list[Tensor] = []
 
     # get_batch_samples
 
@@ -121,7 +121,7 @@ class SharedMicroBatches:
 
     def _begin_step(self, count: int) -> None:
         self._count = count
-        self._loss = 0.0
+        self._losses = []
         self._planned_steps += 1
         plan = self._step.begin(count)
         if self._controller.all_reduce.is_needed:
@@ -162,7 +162,7 @@ class SharedMicroBatches:
             self._compute_due(ends_step=ends_step)
             if ends_step:
                 loss = loss + self._complete_step()
-                self._step.count_loss(loss)
+                self._step.count_loss(loss, self._losses)
         if ends_step:
             self._micro_batches = []
             self._count = None
@@ -180,7 +180,7 @@ class SharedMicroBatches:
         micro_batch = self._micro_batches[index]
         with assigned(self._trainer, _DIVISOR, micro_batch.divisor):
             self._context.begin_micro_batch(micro_batch.sliced, self._trainer)
-            self._loss += self._compute([index])
+            self._losses.append(self._compute([index]))
             self._context.rank.micro_batches.extend()
             self._context.rank.side_effects.after_micro_batch()
         if self._repeats_batches and self._controller.training.deviation is not None:
@@ -208,7 +208,7 @@ class SharedMicroBatches:
         assert plan is not None
         tokens = self._tokens
         is_local = not self._controller.all_reduce.is_enabled
-        loss = self._context.rank.gradients.complete(self._loss, self._take_over)
+        loss = self._context.rank.gradients.complete(sum(self._losses, 0.0), self._take_over)
         if is_local and tokens.is_mean_of_step and len(tokens) == plan.count:
             expected = tokens.count(range(plan.count)) * len(plan.computed) / plan.count
             return loss * expected / tokens.count(plan.computed)

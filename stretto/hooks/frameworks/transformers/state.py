@@ -15,8 +15,8 @@ from ...script.history.attributes import is_of_framework
 from ...script.history.callback_states import Callback
 from .callbacks import is_own_callback
 
-_OF_STATE: Final = ("best_metric", "best_global_step")
-_OF_TRAINER: Final = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step")
+_OF_STATE: Final = ("best_metric", "best_global_step", "total_flos")
+_OF_TRAINER: Final = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "current_flos")
 
 
 class TrainerState:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import Any
 
@@ -72,9 +72,18 @@ class TrainerStep:
     def zero(self) -> Tensor:
         return torch.zeros((), device=self._trainer.args.device)
 
-    def count_loss(self, loss: Tensor) -> None:
+    def count_loss(self, loss: Tensor, parts: Sequence[Tensor] = ()) -> None:
+        """A machine that trains alone adds the ``parts`` of the micro-batches one by one, as ``Trainer`` does."""
         self._context.rank.losses.replace_step(loss)
-        self._state.unlogged_loss = self._state.unlogged_loss + loss.nan_to_num(0.0, 0.0, 0.0)
+        for part in parts if parts and self._controller.training.is_alone else [loss]:
+            self._state.unlogged_loss = self._state.unlogged_loss + part.nan_to_num(0.0, 0.0, 0.0)
+
+    def correct_sum(self, total: Tensor) -> None:
+        """``Trainer`` has got the loss of the whole step, so the last digits of its own sum may differ."""
+        own = self._state.unlogged_loss
+        if self._controller.training.is_alone and isinstance(own, Tensor) and own.shape == total.shape:
+            own = own.to(total)
+            total.copy_(own.where(own.isclose(total), total))
 
     def close(self) -> None:
         self._patches.close()
