@@ -20,7 +20,7 @@ from ..intercept.patch import Function
 from ..messages.leader import Briefing, TrainingHistory
 from ..messages.rounds import Arrival, Proposal
 from ..settings import Settings
-from ..shared.devices import check_not_captured
+from ..shared.devices import DeviceLag, check_not_captured
 from ..shared.evaluations import find_loss
 from ..shared.features import Feature
 from ..shared.torch_internals import count_ranks, find_rank
@@ -70,6 +70,7 @@ class Rank:
         self._schedules = schedules
         self._learning_rates = LearningRates(settings.options.lr_factor)
         self.clock = WorkClock()
+        self._lag = DeviceLag()
         self._interval = IntervalTimer(self.clock)
         self.leader = Leader(settings, data.controller, self.clock)
         self.backward = BackwardPasses()
@@ -448,6 +449,7 @@ class Rank:
                 turn = self._controller.orders.turn
                 self.clock.end_turn(is_idle=turn is not None and turn.batch is None)
             else:
+                self._lag.end_step(self.backward.device if work.workload else None)
                 self.clock.end_step(work.workload, is_whole=work.is_whole and self._controller.syncs.has_synced)
             self.micro_batches.end_step(work.workload)
         points.STEP_END.fire()

@@ -33,6 +33,25 @@ def wait_for(device: torch.device) -> None:
     (module.current_stream(device) if hasattr(module, "current_stream") else module).synchronize()
 
 
+class DeviceLag:
+    """Keeps the host at most one step ahead of its accelerator, so that the host's clock times the device.
+
+    The device still has a whole step in its queue, and does not fall idle.
+    """
+
+    def __init__(self) -> None:
+        self._end_of_last_step: Any = None
+
+    def end_step(self, device: torch.device | None) -> None:
+        earlier, self._end_of_last_step = self._end_of_last_step, None
+        if device is not None and device.type not in ("cpu", "meta"):
+            module = torch.get_device_module(device)
+            if hasattr(module, "current_stream"):
+                self._end_of_last_step = module.current_stream(device).record_event()
+        if earlier is not None:
+            earlier.synchronize()
+
+
 class SideStreams:
     """A second stream on each of these devices. Its work neither waits for later work of the script, nor delays it."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from ...intercept.patch import Function
@@ -49,6 +50,11 @@ class BackwardPasses:
     def loss(self) -> float | None:
         """The loss of the latest backward pass. Reading it waits for the device, as each sync point does anyway."""
         return None if self._loss is None or self._loss.is_meta else float(local_part(self._loss))
+
+    @property
+    def device(self) -> torch.device | None:
+        """That of the latest loss."""
+        return None if self._loss is None else self._loss.device
 
     def replace_loss(self, value: float) -> None:
         """Write into the script's own tensor."""
