@@ -212,6 +212,7 @@ class RankData:
             recipe=self._whole_recipe,
             keeps_orders=self.keeps_orders,
             read_ahead=self.slices.read_ahead,
+            slice_saving=self.slices.verdict.saving,
         )
 
     @property

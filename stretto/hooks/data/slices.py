@@ -36,6 +36,7 @@ class LossVerdict(NamedTuple):
         least_samples: those that batch norm needs in a slice.
         fills: by source, what fills a slice, given its size and that of its batch. None if slices stay short.
         whole_steps: those that the next tests need whole.
+        saving: the seconds that half a batch takes less than a whole one; None if that was not timed.
     """
 
     may_cut: bool = True
@@ -44,6 +45,7 @@ class LossVerdict(NamedTuple):
     least_samples: int = 1
     fills: Mapping[Any, Callable[[int, int, Any], Any]] | None = None
     whole_steps: frozenset[int] = frozenset()
+    saving: float | None = None
 
 
 class _Place(NamedTuple):

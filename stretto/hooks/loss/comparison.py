@@ -8,6 +8,7 @@ step, but with constant noise, and with the running statistics in batch norm.
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -24,6 +25,7 @@ from ..filling.layouts import Layout, fill_up
 from ..filling.loop import Filling
 from ..filling.rows import Fill
 from ..intercept.tensors import enter_dispatch_mode
+from ..shared.devices import wait_for
 from ..shared.torch_internals import NormBase, has_backward_hooks, has_process_group, without_dispatch_modes
 from .constant_noise import ConstantNoise, CopiedGenerators
 from .trial_slices import TrialSlices
@@ -36,6 +38,8 @@ _SCALES: Final = (2.0**14, 1.0)
 """For the slices' losses; float16 may need the second. The batch has 1, so a hook that clips makes them differ."""
 _LEAST_SCALE_IN_FLOAT16: Final = 2.0**8
 _SKETCH: Final = 509
+_TIMED_PASSES: Final = 2
+"""The quicker one counts. The first may choose its kernels."""
 # The relative errors that rounding explains. A GPU may compute float32 with ten bits.
 _ON_CPU: Final = 2e-3
 _ON_DEVICE: Final = 1e-2
@@ -115,6 +119,35 @@ class GradientComparison:
                 self._judge(whole, parts)
                 return
         raise RepeatError("its gradients were zero or not finite")
+
+    def time_slice(self, trial: TrialSlices, layout: Layout, *, follows_sizes: bool) -> float:
+        """Return the seconds that the first slice takes less than its batch. Call it after :meth:`compare`."""
+        size = sum(own for own, _ in trial.slices)
+        own, short = trial.slices[0]
+        passes = [(trial.whole, None), (fill_up(layout, own, size, short), Fill(own, size))]
+        whole, sliced = (
+            min(self._time_pass(batch, fill, follows_sizes=follows_sizes) for _ in range(_TIMED_PASSES))
+            for batch, fill in passes
+        )
+        return max(0.0, whole - sliced)
+
+    def _time_pass(self, batch: Any, fill: Fill | None, *, follows_sizes: bool) -> float:
+        try:
+            with self._forward.isolated(), self._filling.repeating(fill):
+                inputs = self._place(batch)
+                begun = self._read_clock()
+                loss = self._forward.run(inputs, follows_sizes=follows_sizes, prepare=_restore)
+                self._filling.pause()
+                differentiate(loss, 1.0)
+                return self._read_clock() - begun
+        finally:
+            for p in self._parameters:
+                p.grad = None
+
+    def _read_clock(self) -> float:
+        if not self._loss.is_cpu:
+            wait_for(self._loss.device)
+        return time.perf_counter()
 
     def _sketch_slices(
         self, trial: TrialSlices, layout: Layout | None, weigh: Weigh, scale: float, *, follows_sizes: bool

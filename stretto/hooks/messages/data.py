@@ -91,6 +91,8 @@ class DataState(Message):
         division: the division by which the script trains.
         read_ahead: the steps whose slices a loader cuts in advance.
         keeps_orders: whether its loaders shuffle with the script's own generator.
+        slice_saving: if slices would change its batch norm, the seconds that half a batch takes less than a whole one.
+            None if that was not timed.
     """
 
     fingerprints: dict[str, str] = field(default_factory=dict)
@@ -110,6 +112,7 @@ class DataState(Message):
     recipe: Recipe = field(default_factory=Recipe)
     read_ahead: int = 0
     keeps_orders: bool = False
+    slice_saving: float | None = None
 
     @property
     def slices_unknown_loss(self) -> bool:
