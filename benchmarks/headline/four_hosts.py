@@ -1,4 +1,4 @@
-"""Shows what the default does with three typical trainings on four hosts at 1 Gbit/s, and how fast they then are.
+"""Shows what ``--fastest`` does with three typical trainings on four hosts at 1 Gbit/s, and how fast they then are.
 
     python -m benchmarks.headline.four_hosts [TRAINING ...]      needs root and transformers
 
@@ -42,8 +42,8 @@ _PATIENCE_SECONDS: Final = 1800
 _CHOICES: Final = r"slice each batch|share the micro-batches|from step [\d,]+ on, .*?(?:trains alone|take turns)"
 _MODELS: Final = r"(?:matches|differs? from) single-machine training|gradients were rounded|not that of one machine"
 _ABOUT: Final = (
-    "The trainings of `gpu_pace` under `stretto join` without options. The toy runs to its end, which takes two "
-    "minutes. The ResNet and LoRA stop once the default has settled. Their steps and their link are slowed down by the "
+    "The trainings of `gpu_pace` under `stretto join --fastest`. The toy runs to its end, which takes two "
+    "minutes. The ResNet and LoRA stop once the choice has settled. Their steps and their link are slowed down by the "
     "same factor, since the hosts and the emulator share the cores of one machine."
 )
 
@@ -71,7 +71,7 @@ def _run_joined(command: list[str], slowdown: int) -> str:
             raise ScriptFailed(f"stretto join has not ended in {_PATIENCE_SECONDS} s")
 
     with Laboratory(_HOSTS, **slow_down_gigabit(slowdown)) as lab:
-        return hosts.join(lab, [["--", *command]] * _HOSTS, watch)
+        return hosts.join(lab, [["--fastest", "--", *command]] + [["--", *command]] * (_HOSTS - 1), watch)
 
 
 def _find_milliseconds(output: str) -> float:
@@ -131,7 +131,7 @@ def main() -> None:
         headers=("training", "steps", "slowdown", "alone", "joined", "speedup", "choices", "exchange", "model"),
         cells=tuple(_describe(one, trials[one.training]) for one in finished.all if one.training in trials),
     )
-    pages.write(options.folder, "four-hosts", "The default on four hosts", _ABOUT, [table], where)
+    pages.write(options.folder, "four-hosts", "Four hosts", _ABOUT, [table], where)
 
 
 if __name__ == "__main__":

@@ -38,12 +38,12 @@ _STEPS: Final = {"resnet18": 96, "resnet50": 64, "yolo": 48, "bert": 24, "gpt": 
 _FEWER_STEPS: Final = {ONE_HOST: 3, GIGABIT: 6, SLOW: 16}
 """Without Stretto, all steps but the first are alike, so their number is divided by this."""
 _JOINED_STEPS: Final = {"resnet18": 240, "resnet50": 160, "yolo": 128, "bert": 80, "gpt": 128, "lora": 64, "small": 800}
-"""The default makes its choices before the steps that are timed."""
+"""The run makes its choices before the steps that are timed."""
 _NETWORKS: Final = {ONE_HOST: "10gbit,200us", GIGABIT: "1gbit,2ms", SLOW: "100mbit,20ms"}
 _PATIENCE_SECONDS: Final = 600
 _LAUNCHERS: Final = {
     ALONE: (),
-    JOINED: ("-m", "stretto", "join", "--local=2", "--", sys.executable),
+    JOINED: ("-m", "stretto", "join", "--local=2", "--fastest", "--", sys.executable),
     DDP: ("-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"),
 }
 _HEADERS: Final = ("training", *_LAUNCHERS, "speedup", "time over DDP's", "idle, joined", "idle, DDP", "exchange")
@@ -63,7 +63,7 @@ _ABOUT: Final = (
     "of [AdaptDL](https://github.com/petuum/adaptdl) (ResNet-18), [Lucid](https://github.com/S-Lab-System-Group/Lucid) "
     "(ResNet-50) and [Zeus](https://github.com/ml-energy/zeus) (BERT), and from "
     "[MiniMind](https://github.com/jingyaogong/minimind) (GPT). Those of YOLO and LoRA are estimates, and that of "
-    "the smallest model is made up. Each plans 2,000 steps and stops early. `stretto join` has no options. On the "
+    "the smallest model is made up. Each plans 2,000 steps and stops early. `stretto join` has `--fastest`. On the "
     "links, DDP sends float16. The second half of the steps is timed, up to about half a minute. That is too short "
     "to time the rare exchanges of local steps well."
 )
@@ -129,7 +129,8 @@ def _run_joined(lab: Laboratory, script: Sequence[str]) -> str:
         if time.monotonic() > deadline:
             raise ScriptFailed(f"stretto join has not ended in {_PATIENCE_SECONDS} s")
 
-    return hosts.join(lab, [["--", sys.executable, *script]] * 2, watch, pause=0.2)
+    command = ["--", sys.executable, *script]
+    return hosts.join(lab, [["--fastest", *command], command], watch, pause=0.2)
 
 
 def _run_ranks(lab: Laboratory, script: Sequence[str]) -> str:
@@ -157,6 +158,7 @@ def _forecast(recipe: str) -> dict[str, float]:
             "-m",
             "stretto",
             "plan",
+            "--fastest",
             "--json=-",
             f"--steps={train_paced.PLANNED_STEPS}",
             "--",

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from stretto.cli import _networks, _options, _output
 from stretto.cli._runs_on_hosts import say
-from stretto.cli.join import _check_command, _make_launch, join
+from stretto.cli.join import _OPTIONS_OF_RUN, _check_command, _make_launch, join
 from stretto.core.command_secrets import line_to_paste
 from stretto.core.quantities import parse_link
 from stretto.errors import UsageError
@@ -32,7 +32,6 @@ from stretto.launch.process_groups import adopt_orphans
 _MACHINES: Final = (2, 4, 8)
 _USUAL_LINKS: Final = ("100mbit,20ms", "1gbit,2ms", "10gbit,200us")
 _HOSTS_HINT: Final = "Below, name your hosts. --copy sends them this folder, and --output FOLDER fetches the result."
-_OPTIONS_OF_RUN: Final = ("divide", "strategy", "data", "trust_data", "steps", "lr_factor", "divide_schedule")
 _SHARED_OPTIONS: Final = [option for option in join.params if option.name in _OPTIONS_OF_RUN]
 
 

@@ -26,6 +26,7 @@ from stretto.core.signals import FOR_SCRIPTS, do_nothing
 from stretto.errors import UsageError
 from stretto.hooks.data.choice import check_choice
 from stretto.hooks.settings import ALLREDUCE, ALLREDUCE_BY_BITS, Options
+from stretto.joined import local_runs
 from stretto.joined.backup.buckets import check_url, list_requirements
 from stretto.joined.backup.reporting import describe_plan
 from stretto.joined.hosts import alone, invited, on_hosts, unfinished
@@ -62,7 +63,7 @@ _MACHINES: Final = click.IntRange(1, invitations.MAX_MACHINES)
 
 
 _GROUPS: Final = {
-    "Common options": ("hosts", "machines", "local", "install", "copy", "output", "resume"),
+    "Common options": ("hosts", "machines", "local", "install", "copy", "output", "resume", "fastest"),
     "The training": ("divide", "strategy", "steps", "share", "data", "trust_data", "lr_factor", "divide_schedule"),
     "Failures": ("backup", "backup_limit", "restarts", "min_machines", "resume_from"),
 }
@@ -105,11 +106,17 @@ class _CommandAfterDashes(click.Command):
     "--local", type=_MACHINES, metavar="N", help="Run N copies of the command on this machine, which divide its GPUs."
 )
 @click.option(
+    "--fastest",
+    is_flag=True,
+    help="Allow larger batches or local steps if they are far faster. That trains another model. Without it, the run "
+    "keeps the script's batches, steps and optimizer.",
+)
+@click.option(
     "--divide",
     type=click.Choice(["auto", "steps", "turns", "epochs"]),
     help="steps: the machines share each step, so the script keeps its model. turns: each machine trains some of the "
     "batches, and the loop keeps its count. epochs: each machine trains a share of each epoch, in fewer steps. auto: "
-    "steps or one machine, and later turns if those are far faster. "
+    "steps or one machine; with --fastest also turns. "
     "[default: auto; epochs with --steps, --lr-factor, --divide-schedule, --data own or a strategy with local steps]",
 )
 @click.option(
@@ -260,14 +267,23 @@ def join(invitation: str | None, **given: Any) -> None:
     sys.exit(run(launch, given))
 
 
-_OPTIONS_OF_RUN: Final = ("divide", "strategy", "data", "trust_data", "steps", "lr_factor", "divide_schedule")
+_OPTIONS_OF_RUN: Final = (
+    "fastest",
+    "divide",
+    "strategy",
+    "data",
+    "trust_data",
+    "steps",
+    "lr_factor",
+    "divide_schedule",
+)
 _OPTIONS_OF_SSH: Final = ("ssh", "python", "folder", "copy", "install", "detach", "fetch_to")
 _OPTIONS_OF_BACKUP: Final = ("backup", "backup_limit")
 _OPTIONS_OF_WAY: Final = {
     "invitation": ("machine", "port", "address", "resume"),
     "machines": ("resume", "port", "address", *_OPTIONS_OF_RUN, *_OPTIONS_OF_BACKUP),
     "hosts": ("port", "address", "resume", *_OPTIONS_OF_SSH, *_OPTIONS_OF_RUN, *_OPTIONS_OF_BACKUP),
-    "local": _OPTIONS_OF_RUN,
+    "local": ("resume", *_OPTIONS_OF_RUN),
 }
 
 
@@ -337,7 +353,12 @@ def _make_launch(command: tuple[str, ...], given: dict[str, Any]) -> Launch:
     output = given["output"] or ""
     data = check_choice(given["data"] or "auto")
     divide = _choose_divide(given, strategy)
+    if given["fastest"] and (divide != "auto" or strategy is not None or given["share"]):
+        raise UsageError(
+            "--fastest lets the run choose how it divides the work, but another option names that; leave one out"
+        )
     options = Options(
+        fastest=bool(given["fastest"]),
         strategy=strategy,
         divide=divide,
         may_train_alone=divide == "auto" and strategy is None and not os.environ.get(KEEP_MACHINES_VARIABLE),
@@ -413,11 +434,17 @@ def _imitate(launch: Launch, given: dict[str, Any]) -> int:
     _check_division(launch, given)
     if launch.output:
         check_place(folder_of(launch, 0))
+    if given["resume_from"] is not None:
+        raise UsageError("--local keeps only the last run of a command; use --resume instead of --resume-from")
+    options = _launch_options(machines, given)
     if machines == 1:
         say("--local 1 restarts a crashed script, but saves no run for a later command. For that, leave --local out")
-    return run_imitated(
-        launch, machines, _launch_options(machines, given), _begin_event_log(launch), _make_display(given)
-    )
+        return run_imitated(launch, machines, options, _begin_event_log(launch), _make_display(given))
+    with local_runs.saving(launch, resumes=given["resume"]) as launch:
+        code = run_imitated(launch, machines, options, _begin_event_log(launch), _make_display(given))
+        if not code:
+            local_runs.forget(launch)
+    return code
 
 
 def _find_gpus() -> tuple[str, ...]:

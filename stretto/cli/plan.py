@@ -125,7 +125,7 @@ def plan(
 
     COMMAND is an unchanged training for one machine. It runs for a few steps. A table then shows what stretto join
     would do with 2, 4 and 8 machines, on --network or on three usual links. This form takes --network, --json, and
-    join's options for the training, such as --divide, --steps and --strategy allreduce.
+    join's options for the training, such as --fastest, --divide, --steps and --strategy allreduce.
 
     For WORKLOAD, or a SCRIPT that calls Stretto, it forecasts the time, the traffic and the memory of each strategy.
     It trains a few steps on this machine, in one process, to measure how long a step takes. It then simulates

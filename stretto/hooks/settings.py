@@ -31,6 +31,7 @@ class Options(Message):
         divide: the value of ``--divide``. A run that was saved without it has divided epochs.
         seed: the seed of scripts that set none.
         may_train_alone: whether one machine takes all the work if that is faster. The default allows it.
+        fastest: the option ``--fastest``. A run that has begun before there was one has None, and behaves as with it.
     """
 
     strategy: str | None = None
@@ -42,6 +43,12 @@ class Options(Message):
     divide: str = "epochs"
     seed: int = 0
     may_train_alone: bool = False
+    fastest: bool | None = None
+
+    @property
+    def keeps_training(self) -> bool:
+        """Whether a run that chooses for itself must do without turns and local steps."""
+        return self.divide == "auto" and self.strategy is None and self.fastest is False
 
     @property
     def gradient_bits(self) -> int | None:

@@ -35,6 +35,7 @@ class Launch(Struct, frozen=True, kw_only=True):
         backup_limit: the gigabytes that backups may send in an hour.
         former_buckets: those of the runs in ``resumes``.
         task: its index in a job array, whose tasks may all have one command.
+        saved_in: the folder of the saved states under ``--local``.
     """
 
     command: tuple[str, ...]
@@ -53,6 +54,7 @@ class Launch(Struct, frozen=True, kw_only=True):
     backup_limit: float = BACKUP_LIMIT
     former_buckets: tuple[str, ...] = ()
     task: str = ""
+    saved_in: str = ""
 
     @property
     def bucket(self) -> str:

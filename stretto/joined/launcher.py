@@ -33,6 +33,7 @@ from stretto.transport.secret import new_secret
 MACHINE_MODULE: Final = "stretto.joined.machine"
 _OPTION_NAMES: Final = {"trusts_data": "trust_data", "last_step": "steps", "divides_schedule": "divide_schedule"}
 STOP_NOTICE: Final = "stopping; the command gets the signal, and only what it saves is kept (stop again to kill it)"
+SAVE_NOTICE: Final = "saving and stopping; the same command with --resume continues the run (stop again to kill it)"
 
 
 def encode(launch: Launch) -> str:
@@ -55,7 +56,7 @@ def run_imitated(
             display.show,
             piped=True,
             restarts=options.restarts,
-            stop_notice=STOP_NOTICE,
+            stop_notice=SAVE_NOTICE if launch.saved_in else STOP_NOTICE,
             runs_commands=True,
             set_aside=display.show_kind,
         ) as run,
@@ -115,12 +116,32 @@ def launch_of(run: Run) -> Launch:
 
 
 def is_same_training(one: Launch, other: Launch) -> bool:
-    return one.command == other.command and not _find_differences(one, other)
+    return one.command == other.command and not _find_differences(_with_fastest_of(other, one), other)
+
+
+def _with_fastest_of(launch: Launch, before: Launch) -> Launch:
+    """A run that continues may add or drop ``--fastest``. One of an earlier release goes on as it has begun."""
+    if before.options.fastest is None and not launch.options.fastest:
+        return before
+    return replace(before, options=dataclasses.replace(before.options, fastest=launch.options.fastest))
+
+
+def _with_division_of(launch: Launch, before: Launch) -> Launch:
+    """Shared steps and turns both keep the loop's count, so a run that continues may change to either."""
+    if launch.options.divide not in ("steps", "turns") or before.options.divide in ("epochs", launch.options.divide):
+        return before
+    options = dataclasses.replace(before.options, divide=launch.options.divide, may_train_alone=False)
+    return replace(before, options=options)
+
+
+def changes_division(before: Launch, launch: Launch) -> bool:
+    return _with_division_of(launch, _with_fastest_of(launch, before)).options != before.options
 
 
 def _find_differences(one: Launch, other: Launch) -> list[str]:
     """Return the options of ``one`` that ``other`` lacks. A run keeps its division, unless ``other`` asks for one."""
     ignored = ("seed", "may_train_alone", *["divide"] * (other.options.divide == "auto"))
+    ignored += ("fastest",) * (bool(one.options.fastest) == bool(other.options.fastest))
     own, given = (dataclasses.asdict(launch.options) | {"output": launch.output} for launch in (one, other))
     found = [_spell(name, value) for name, value in own.items() if name not in ignored and value != given[name]]
     if one.machines != other.machines:
@@ -192,6 +213,7 @@ def resuming_from_bucket(launch: Launch, part: str) -> Launch:
 
 def continuing(name: str, before: Launch, launch: Launch) -> Launch:
     """Return the launch that continues the run of this name, which had the launch ``before``."""
+    before = _with_division_of(launch, _with_fastest_of(launch, before))
     may_share_steps = before.options.divide != "epochs"  # (then any number of machines can continue)
     _check_options(name, before, replace(launch, machines=before.machines) if may_share_steps else launch)
     say(f"this run continues {name}")

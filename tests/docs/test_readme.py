@@ -85,7 +85,7 @@ def test_the_speedups_and_the_models_follow_from_the_measurements() -> None:
 
 def test_the_speedups_and_the_models_on_four_hosts_are_the_measured_ones() -> None:
     text = (README.parent / "docs/benchmarks.md").read_text(encoding="utf-8")
-    section = text.partition("## The default on four hosts")[2].partition("\n## ")[0]
+    section = text.partition("## Four hosts")[2].partition("\n## ")[0]
     models = {
         "not that of one machine": "another",
         "gradients were rounded": "nearly the same",

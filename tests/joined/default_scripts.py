@@ -4,6 +4,7 @@ import ast
 import os
 import signal
 import sys
+import time
 from itertools import islice
 from pathlib import Path
 
@@ -86,6 +87,18 @@ def decides_by(what, has_batch_norm=False):
         optimizer.zero_grad()
         (error + size * (error.item() / size.item() if what == "losses" else 0.1 + progress)).backward()
         optimizer.step()
+    torch.save({"weights": model.state_dict()}, f"{MACHINE}.pt")
+
+
+def waits_for_stop():
+    """Its first start stops the launcher in step 20. Its steps take long enough for that."""
+    model, optimizer, loader = set_up()
+    for step, x in enumerate(loader, 1):
+        if step == 20 and MACHINE == "0" and not Path("stopped").exists():
+            Path("stopped").touch()
+            os.kill(int(os.environ["LAUNCHER"]), signal.SIGTERM)
+        time.sleep(0.2 * (step >= 20 and not Path("resumed").exists()))
+        update(optimizer, model(x), x[:, :1])
     torch.save({"weights": model.state_dict()}, f"{MACHINE}.pt")
 
 

@@ -1,6 +1,7 @@
 """Without options, a plain loop shares its steps and ends anywhere. One that cannot share them still runs."""
 
 import re
+import signal
 import sys
 from functools import partial
 from pathlib import Path
@@ -101,3 +102,22 @@ def test_scripts_that_stop_in_different_steps_get_no_claim(run, first, accumulat
 def test_dropout_that_differs_by_machine_passes_a_later_comparison(run):
     said = run("with_dropout").said
     assert "slice each batch" in said and CLAIM in said
+
+
+def test_batch_norm_gets_no_slice_that_would_gain_nothing(run, monkeypatch):
+    monkeypatch.delenv("_STRETTO_KEEP_MACHINES")
+    said = run("decides_by", what="samples", has_batch_norm=True).said
+    assert "trains alone" in said and "slice each batch" not in said and "It matches" in said
+
+
+@pytest.mark.parametrize("options", [(), ("--divide=turns",)], ids=str)
+def test_a_local_run_resumes_after_its_last_step_and_may_change_its_division(run, options):
+    assert run("waits_for_stop", "--divide=steps").code == 128 + signal.SIGTERM
+    Path("resumed").touch()
+    ended = run("waits_for_stop", "--resume", *options)
+    assert int(re.search(r"continues from its saved state, after step (\d+)", ended.said)[1]) >= 19
+    assert ended.code == 0 and ended.has_one_model() and ("take turns" in ended.said) == bool(options)
+    if not options:
+        assert forked.ForkedPopen([sys.executable, SCRIPTS, "waits_for_stop", "alone"]).wait() == 0
+        torch.testing.assert_close(ended.saved(0), ended.saved("alone"))
+    assert "has no unfinished run" in run("waits_for_stop", "--resume").said

@@ -82,7 +82,7 @@ def test_a_scaler_steps_after_the_only_turn_of_a_short_cycle_is_lost(compare):
 @pytest.mark.sampled(2)
 @pytest.mark.usefixtures("default", "run")
 @pytest.mark.parametrize("seed", SEEDS[1::2])
-def test_the_default_changes_to_turns_and_back_and_trains_each_batch_once(compare, seed, monkeypatch):
+def test_fastest_changes_to_turns_and_back_and_trains_each_batch_once(compare, seed, monkeypatch):
     rng = random.Random(f"changes {seed}")
     changes = generated_scripts.draw_turns(seed)
     if changes["failure"] == "loss" and generated_scripts.draw(seed).machines == 2:  # (turns need two)
@@ -94,4 +94,4 @@ def test_the_default_changes_to_turns_and_back_and_trains_each_batch_once(compar
     elif rng.random() < 0.6:
         monkeypatch.setattr(TurnChoice, "have_failed", lambda self, _: self._step >= 45)
     monkeypatch.setattr("stretto.joined.protocol.divisions.step_times._NOISE_SECONDS", 1e3)
-    check(compare("--divide=auto", seed=seed, **changes))
+    check(compare("--fastest", seed=seed, **changes))

@@ -13,7 +13,7 @@ from stretto.hooks.shared.reasons import Cause
 from stretto.hooks.shared.tiles import Tiles
 from stretto.joined.protocol.ports import Sum
 from stretto.joined.protocol.replicas import ReplicaProgress, ReplicaState
-from stretto.joined.protocol.run_state import RunState
+from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Report, Status
 from stretto.joined.protocol.sync.link_monitor import LinkMonitor
 from stretto.joined.protocol.sync.reducer import GradientReducer, _needs_round
@@ -36,7 +36,7 @@ class Machines:
         self._group = Mock(gather=lambda own: {0: own})
         gradients = Mock(all_reduce=self._sum, is_in_memory=is_in_memory)
         options = Options(strategy=strategy)
-        link = LinkMonitor(host, self._group, gradients, lambda: options)
+        link = LinkMonitor(host, self._group, gradients, lambda: RunConfig(options=options, machines=2))
         self._reducer = GradientReducer(host, self._group, gradients, lambda: options, link, Mock())
 
     def _sum(self, script, tiles, precision, machines, attach=None):

@@ -409,7 +409,7 @@ def default(monkeypatch):
 def test_steps_that_cannot_be_shared_begin_on_one_machine_and_go_on_with_turns(run, default, loop):
     if loop != "counting":  # The spare must be back before the training ends, so its fork must not import this.
         assert pytest.importorskip("transformers" if loop == "trainer" else loop).Trainer
-    assert_each_sample_once(ended := run(loop, waits_from=20))
+    assert_each_sample_once(ended := run(loop, "--fastest", waits_from=20))
     assert ended.said.index("machine 0 trains alone") < ended.said.index("the machines take turns")
 
 
@@ -422,7 +422,7 @@ def test_steps_that_cannot_be_shared_begin_on_one_machine_and_go_on_with_turns(r
 def test_shared_steps_change_to_turns_and_back_without_a_restart(run, default, monkeypatch, loop, arguments):
     steps = STEPS // arguments.get("accumulate", 1)
     monkeypatch.setattr(TurnChoice, "have_failed", lambda self, _: self._step >= steps // 2)
-    assert_each_sample_once(ended := run(loop, has_norm=False, **arguments), steps=steps)
+    assert_each_sample_once(ended := run(loop, "--fastest", has_norm=False, **arguments), steps=steps)
     assert ended.said.index("the machines take turns") < ended.said.index("stop taking turns")
 
 

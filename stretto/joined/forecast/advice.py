@@ -88,7 +88,11 @@ def _find_remedy(profile: ScriptProfile, row: RunEstimate, link: AssumedLink) ->
     if not (row.trains_alone or row.turns_after):
         return ""
     sentences = ["Sharing would need more samples in a step, or a faster network."] if row.shared_speedup else []
-    if profile.can_take_turns or trade_offs.may_divide_epochs(profile.last.data, row.machines):
+    fastest = dataclasses.replace(profile, options=dataclasses.replace(profile.options, fastest=True))
+    if profile.options.keeps_training and (best := _find_best([estimate(fastest, row.machines, link)])):
+        speedup = _describe_speedup(best)
+        sentences.append(f"With --fastest, {row.machines} machines would be {speedup}, but train another model.")
+    elif profile.can_take_turns or trade_offs.may_divide_epochs(profile.last.data, row.machines):
         option = "turns" if profile.can_take_turns else "epochs"
         if named := _find_best([estimate(profile.divided_by(option), row.machines, link)]):
             speedup = _describe_speedup(named)
@@ -113,7 +117,8 @@ def _name_all_reduce(profile: ScriptProfile, rows: Sequence[RunEstimate], link: 
         options = dataclasses.replace(profile.options, strategy=strategy, divide="steps")
         named = (estimate(dataclasses.replace(profile, options=options), machines, link) for machines in counts)
         if best := _find_best([row for row in named if row.keeps_training]):
-            text = f"The default would train another model, which --strategy prevents.\n{_describe(profile, best)}"
+            rival = "--fastest" if profile.options.fastest else "The default"
+            text = f"{rival} would train another model, which --strategy prevents.\n{_describe(profile, best)}"
             return Recommendation(text, best.machines, ("--strategy", strategy))
     return None
 

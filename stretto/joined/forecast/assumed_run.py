@@ -30,8 +30,6 @@ _UPDATE_BYTES: Final = 0.53
 """For each weight, in an exchange of local steps."""
 _USUAL_LENGTH: Final = 2000
 """Intervals may grow with the steps of a training. One of unknown length is taken to have so many."""
-LONG_TRAINING: Final = 100_000
-"""Whether a choice saves enough time is judged by so many steps, if the length is unknown."""
 # The probe of the link and the first round, in seconds and in delays
 _START_SECONDS: Final = 2.0
 _START_DELAYS: Final = 100
@@ -149,8 +147,9 @@ class AssumedRun:
             weights=count_weights(profile.slots),
             delay=self._delay,
             steps_made=(profile.steps_left or _USUAL_LENGTH) // 2,
-            steps_left=profile.steps_left or LONG_TRAINING,
-            keeps_all_reduce=trade_offs.may_divide_epochs(profile.last.data, self._machines),
+            steps_left=profile.steps_left or trade_offs.LONG_TRAINING,
+            keeps_all_reduce=profile.options.keeps_training
+            or trade_offs.may_divide_epochs(profile.last.data, self._machines),
         )
 
     def _find_gradients(self) -> GradientProfile | None:

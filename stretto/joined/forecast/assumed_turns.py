@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from stretto.joined.forecast.assumed_run import LONG_TRAINING, AssumedLink, AssumedRun, Outcome
+from stretto.joined.forecast.assumed_run import AssumedLink, AssumedRun, Outcome
 from stretto.joined.forecast.profile import GradientProfile, ScriptProfile
 from stretto.joined.protocol import trade_offs
 from stretto.joined.protocol.sync.choosing import LOCAL_STEPS
@@ -41,7 +41,7 @@ class AssumedTurns(AssumedRun):
             return None
         step = max(step, profile.first_step, 1)
         epoch = profile.steps_per_epoch or 1
-        while step < profile.first_step + (profile.steps_left or LONG_TRAINING):
+        while step < profile.first_step + (profile.steps_left or trade_offs.LONG_TRAINING):
             left = trade_offs.expect_steps_left(step, last_step, epoch * math.ceil(step / epoch))
             has_machines = shared_step is not None or trade_offs.is_worth_calling_spares(
                 alone, costs.seconds, left, costs.step.copy_seconds

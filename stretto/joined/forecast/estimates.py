@@ -83,7 +83,8 @@ def estimate(profile: ScriptProfile, machines: int, link: AssumedLink) -> RunEst
     elif run.prefers_one_machine(outcome):
         row = _leave_to_one_machine(profile, row)
     is_forced = profile.options.divide == "turns"
-    if profile.gradients is None or not (profile.can_take_turns and (is_forced or profile.is_default)):
+    is_allowed = is_forced or (profile.is_default and not profile.options.keeps_training)
+    if profile.gradients is None or not (profile.can_take_turns and is_allowed):
         return row
     turns = AssumedTurns(profile, profile.gradients, machines, link)
     start = 0 if is_forced else turns.find_start(None if row.trains_alone else outcome.step)

@@ -30,6 +30,7 @@ from stretto.joined.hosts.on_hosts import is_unfinished
 from stretto.joined.hosts.terminal import Terminal
 from stretto.joined.launch import Launch
 from stretto.joined.launcher import (
+    changes_division,
     check_options,
     check_unambiguous,
     check_unchanged,
@@ -274,8 +275,15 @@ def _can_return(request: Request, former: _Place) -> bool:
     )
 
 
+def _needs_successor(request: Request, former: _Place) -> bool:
+    """A run has one division. So ``--resume`` with another one continues it as a new run, if no machine trains it."""
+    if not (request.resumes and request.chooses_options and changes_division(launch_of(former.run), request.launch)):
+        return False
+    return not former.folder.is_running and _find_run(current_invitation(former.run), waits=False) is None
+
+
 def _choose_place(request: Request, former: _Place | None) -> _Place:
-    can_return = former is not None and _can_return(request, former)
+    can_return = former is not None and _can_return(request, former) and not _needs_successor(request, former)
     if request.invitation is not None:
         answer = _find_run(request.invitation, waits=not can_return and request.index != 0)
         if answer is not None:

@@ -68,7 +68,7 @@ _RECENT_COPIES: Final = 3
 class ThisDisk(Disk):
     """This machine's storage for the saved run and its result.
 
-    A machine of ``--local`` has no folder of a run, and saves only final weights that its script has not.
+    A machine of ``--local`` has no folder of a run. It keeps only final weights that its script has not saved.
     """
 
     def __init__(
@@ -112,9 +112,10 @@ class ThisDisk(Disk):
         self._resume_source: Status | None = None
         """The machine whose files this one needs before the first start of a resumed command."""
         self.is_stopping = False
-        self._saver = (
-            Saver(self._folder.saved_state, self._snapshot_if_better, self._estimate_copy) if self._folder else None
-        )
+        self._file = self._folder.saved_state if self._folder else None
+        if launch.saved_in and self._folder is None:
+            self._file = Path(launch.saved_in, f"{group.label}.safetensors")
+        self._saver = Saver(self._file, self._snapshot_if_better, self._estimate_copy) if self._file else None
         if self._saver is not None:
             self._saver.after_write = host.continuation.note_save
         self._result = MachineResult(launch, host, group, self._folder, self._say)
@@ -145,7 +146,7 @@ class ThisDisk(Disk):
     @property
     def _has_save(self) -> bool:
         """A run that continues another one has that one's at first."""
-        return self._folder is not None and (self._folder.has_saved_state or bool(self._launch.resumes))
+        return self._file is not None and (self._file.exists() or bool(self._launch.resumes))
 
     @property
     def script(self) -> RunningScript | None:
@@ -382,6 +383,8 @@ class ThisDisk(Disk):
             return None
         self._unpack(self._found)
         header = self._found.header
+        header = replace(header, config=header.config.with_choices_of(self._launch.options))
+        self._found = SavedRun(header, self._found.tensors)
         division = division_of(header.config)
         division.check_resize(self._launch.machines)
         self._machine = own.header.machine if own is not None else None
@@ -513,7 +516,8 @@ class ThisDisk(Disk):
 
     def _find_files(self) -> list[Path]:
         if self._folder is None:
-            return []
+            files = Path(self._launch.saved_in).glob("[0-9]*") if self._launch.saved_in else ()
+            return sorted(files, key=lambda path: (path != self._file, path))
         folders = [self._folder]
         for name in self._launch.resumes:
             folders += [RunFolder(name, self._group.label), *reversed(host_folders(name).values())]
@@ -553,7 +557,7 @@ class ThisDisk(Disk):
             self._deliver_shared_paths(holders[0])
         weights = count_weights(self._model.slots)
         is_saved = self._result.deliver(holders, machine, weights, lambda: self._offer_final(state))
-        if is_spare:
+        if is_spare or self._folder is None:
             self._forget_copy()
         are_offered = self._launch.output or (self._kept_as and self._model.skipped_rounds)
         if are_offered and not (is_saved or is_spare) and (last := reach(holders[0], state)) > state.global_step:
@@ -567,7 +571,7 @@ class ThisDisk(Disk):
         return is_saved and self._launch.gpus is None and not self._launch.is_invited
 
     def _forget_copy(self) -> None:
-        """The weights of a spare are old, and must not pass for the final ones."""
+        """The weights of a spare are old, and must not pass for the final ones. ``--local`` needs them no more."""
         self._is_finished = True
         if self._saver is not None:
             self._saver.remove()

@@ -80,7 +80,7 @@ class Machine:
         self._progress = Progress(host.now, host.show)
         self._start = Start(host, group, weights, self._say)
         self._rounds = Rounds(host, group, weights, self._notices)
-        self._link = LinkMonitor(host, group, gradients, lambda: weights.config.options)
+        self._link = LinkMonitor(host, group, gradients, lambda: weights.config)
         self._reducer = GradientReducer(
             host, group, gradients, lambda: weights.config.options, self._link, self._dismiss
         )

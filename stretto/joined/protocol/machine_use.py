@@ -5,7 +5,7 @@ A default run goes through these phases, each of which may be left out::
     apart ─► shared steps ─► chosen ─► alone ─► alone, and calls its spares ─► shared steps
       └─────────────────────────────────┘
 
-Later in a long training, turns may take the place of shared steps, and give it back if they prove too slow.
+With ``--fastest``, turns may later take the place of shared steps, and give it back if they prove too slow.
 
 While one machine trains alone, the others are *spares* without a script. No weights travel in the rounds. The spares
 fetch copies of the run in the background, and if the trainer is lost, one of them continues from the latest copy.
@@ -36,6 +36,7 @@ class StepTimes(Struct, frozen=True, kw_only=True):
         timed_at: the step in which that was measured.
         slowness: for machines that were far slower than another one, by what factor. It outlasts their scripts.
         computing: the fraction of this time that the busiest of so many ``workers`` has needed for its part.
+        slice_saving: the least that the scripts have reported; see :class:`~stretto.hooks.messages.data.DataState`.
         shared: with all waits, in the latest windows.
         lost: the sum of what shared steps have lately taken longer than whole ones.
         in_vain: for how long turns have lately been no clear gain.
@@ -47,6 +48,7 @@ class StepTimes(Struct, frozen=True, kw_only=True):
     slowness: dict[int, float] = {}
     computing: float = 0.0
     workers: int = 0
+    slice_saving: float | None = None
     shared: tuple[float, ...] = ()
     window: Window = Window()
     lost: float = 0.0
@@ -55,12 +57,16 @@ class StepTimes(Struct, frozen=True, kw_only=True):
 
 
 class Comparison(Struct, frozen=True, kw_only=True):
-    """The seconds of a step by which a run has last chosen one machine or turns. It holds until step ``expires``."""
+    """The seconds of a step by which a run has last chosen one machine or turns. It holds until step ``expires``.
+
+    ``gain_of_fastest`` is the predicted speedup with that option; 0 if the run has it, or would not use it.
+    """
 
     alone: float = 0.0
     shared: float = 0.0
     machines: int = 0
     expires: int = 0
+    gain_of_fastest: float = 0.0
 
 
 class MachineUse(Struct, frozen=True, kw_only=True):

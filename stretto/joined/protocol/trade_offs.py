@@ -1,4 +1,4 @@
-"""When the default gives up machines, or the script's own model, to save time. The forecast has the same rules."""
+"""When a run gives up machines, or with ``--fastest`` the script's model, to save time. Forecasts do the same."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from typing import Final
 from stretto.hooks.messages.data import DataState
 from stretto.hooks.shared.recipes import Recipe
 
+LONG_TRAINING: Final = 100_000
+"""A prediction for a run of unknown length is for so many steps."""
 _LEAST_SAVED_SECONDS: Final = 60.0
 _LEAST_STEPS_LEFT: Final = 100
 _FEW_SECONDS: Final = 5.0
@@ -84,7 +86,7 @@ def is_worth_calling_spares(alone: float, shared: float, steps_left: float, copy
 
 
 def find_first_turn(step_seconds: float, last_step: int | None) -> int | None:
-    """Return the steps for which the default keeps the script's model; None if it does so to the end.
+    """Return the steps for which ``--fastest`` keeps the script's model; None if it does so to the end.
 
     >>> find_first_turn(0.1, None), find_first_turn(2.0, 5000), find_first_turn(2.0, 1500)
     (2000, 300, None)

@@ -285,6 +285,7 @@ class StepLoop:
         (epoch, before) = divmod(self._command.global_step - 1, self._size)
         samples = self._toy.samples
         has_obstacle = 0 < self._toy.obstacle_at <= self._command.global_step
+        saving = max(0.0, 1 - max(0.5, self._toy.least_work)) * self._seconds_alone / self._recipe.micro_batches
         return DataState(
             is_divided=True,
             steps_per_epoch=self._size,
@@ -292,6 +293,7 @@ class StepLoop:
             division=self._controller.division.name,
             recipe=replace(self._recipe, turn_obstacle="the toy has changed") if has_obstacle else self._recipe,
             read_ahead=self._read_ahead,
+            slice_saving=saving if self._toy.has_batch_norm else None,
         )
 
     def _save(self) -> None:

@@ -61,7 +61,9 @@ class ToySteps:
         divide: the value of ``--divide``.
         saves_only_weights: whether it begins with its first step again when it resumes.
         may_train_alone: whether the run may leave machines out. A plain loop then has whole first batches.
+        fastest: whether such a run has ``--fastest``.
         least_work: the part of a whole step's time that even the smallest slice takes.
+        has_batch_norm: whether slices would change it, so that the script times one in advance.
         is_probed: whether its gradients are so large that the machines probe their link before the first all-reduce.
         idle_work: the part of a whole step's time that another machine's turn takes.
         obstacle_at: the step from which on it cannot take turns; 0 for none. Its recipe may rule them out at once.
@@ -79,7 +81,9 @@ class ToySteps:
     divide: str = "steps"
     saves_only_weights: bool = False
     may_train_alone: bool = False
+    fastest: bool = True
     least_work: float = 0.0
+    has_batch_norm: bool = False
     is_probed: bool = False
     idle_work: float = 0.01
     obstacle_at: int = 0
@@ -157,6 +161,7 @@ class ToyTraining:
             last_step=None if self.is_divided else self.steps_of(0),
             divide=self.shared.divide if self.shared else "epochs",
             may_train_alone=self.shared is not None and self.shared.may_train_alone,
+            fastest=self.shared is not None and self.shared.fastest,
         )
         strategy = _EXACT if self.is_exact and (self.strategy is None or options.gradient_bits) else ""
         return RunConfig(options=options, machines=len(self.shares), strategy=strategy)

@@ -1,4 +1,4 @@
-"""The default keeps the script's model at first, and takes turns only while they save much time."""
+"""``--fastest`` keeps the script's model at first, and takes turns only while they save much time."""
 
 from __future__ import annotations
 
@@ -78,15 +78,13 @@ def test_a_training_that_is_known_to_be_short_never_takes_turns():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("recipe", "remedy"), [(LIGHT.recipe, "--divide steps"), (UNSLICEABLE, "a run on one machine")]
-)
-def test_the_spares_come_back_for_equal_turns_after_ten_minutes_and_the_run_says_so(recipe, remedy):
+@pytest.mark.parametrize("recipe", [LIGHT.recipe, UNSLICEABLE])
+def test_the_spares_come_back_for_equal_turns_after_ten_minutes_and_the_run_says_so(recipe):
     cluster = run(by_default(10, 10, steps=130, first_turn=0, recipe=recipe))
     first = last_state(cluster).sharing.turns_since
     assert history(cluster) == ["shared", "one", (1, 1)] and first > 60
     assert f"from step {first} on, the machines take turns" in said(cluster)
-    assert f"{remedy} keeps the model" in said(cluster)
+    assert "a run without --fastest keeps the model" in said(cluster)
 
 
 @pytest.mark.slow

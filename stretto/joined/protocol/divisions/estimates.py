@@ -25,6 +25,11 @@ def can_share_steps(config: RunConfig, data: DataState) -> bool:
     return data.division != TURNS and (data.recipe.micro_batches > 1 or has_slices)
 
 
+def protects_batch_norm(state: RunState, data: DataState) -> bool:
+    """Return whether a trial of slices would be the first change to the script's statistics, and can be predicted."""
+    return state.use.is_undivided and data.division == SLICES and state.use.times.slice_saving is not None
+
+
 def estimate_costs(config: RunConfig, state: RunState, active: Sequence[Participant], machines: int) -> StepCosts:
     """Return those of a step that so many machines share. What has not been measured is taken at its best."""
     step = active[0].global_step
@@ -38,6 +43,8 @@ def estimate_costs(config: RunConfig, state: RunState, active: Sequence[Particip
     measured = times.computing
     if machines > times.workers > 0:  # At best, it shrinks with the busiest machine's part.
         measured *= fraction / find_workloads(data.recipe, data.division, times.workers)[1]
+    if alone and protects_batch_norm(state, data):  # A slice below half a batch is taken to save no more.
+        measured = 1 - (times.slice_saving or 0.0) * data.recipe.micro_batches / alone
     seconds = own.seconds or dict.fromkeys((EXACT, LEAST_BITS), 0.0)
     if own.timings:
         quickest = choosing.estimate_best(own.timings, own.bits, own.sizes, state.delay)
@@ -51,5 +58,5 @@ def estimate_costs(config: RunConfig, state: RunState, active: Sequence[Particip
         delay=state.delay,
         steps_made=step,
         steps_left=trade_offs.expect_steps_left(step, state.last_step, times.epoch_end),
-        keeps_all_reduce=trade_offs.may_divide_epochs(data, machines),
+        keeps_all_reduce=config.keeps_training or trade_offs.may_divide_epochs(data, machines),
     )

@@ -15,7 +15,7 @@ from stretto.hooks.shared.recipes import SLICES
 from stretto.hooks.shared.tiles import EXACT
 from stretto.joined.protocol import events, trade_offs
 from stretto.joined.protocol.divisions import step_times
-from stretto.joined.protocol.divisions.estimates import can_share_steps, estimate_costs
+from stretto.joined.protocol.divisions.estimates import can_share_steps, estimate_costs, protects_batch_norm
 from stretto.joined.protocol.divisions.step_times import FRESH_STEPS
 from stretto.joined.protocol.divisions.turn_choice import TurnChoice
 from stretto.joined.protocol.events import apply
@@ -92,7 +92,9 @@ class MachineCount:
 
     def _use_all_machines(self, state: RunState) -> RunState:
         """The user has chosen the division or the shares. Steps that cannot be shared then have turns at once."""
-        takes_turns = self._config.options.divide != "steps" and not self._can_share and self._turns.are_possible
+        divide = self._config.options.divide
+        wants_turns = divide == "turns" or (divide != "steps" and not self._can_share)
+        takes_turns = wants_turns and self._turns.are_possible
         has_work = len(self._statuses) > 1 and (takes_turns or self._can_share)
         state = _update(state, takes_turns=takes_turns, calls_spares=state.use.trainer is not None and has_work)
         if not takes_turns:
@@ -111,7 +113,9 @@ class MachineCount:
         expires = self._step + round(steps)
         if self._step < (first_turn := self._turns.find_first_step(state, costs.alone) or 0):
             expires = min(expires, first_turn)
-        return Comparison(alone=costs.alone, shared=shared, machines=len(self._statuses), expires=expires)
+        gain = self._turns.predict_gain(state, costs)
+        machines = len(self._statuses)
+        return Comparison(alone=costs.alone, shared=shared, machines=machines, expires=expires, gain_of_fastest=gain)
 
     # While one machine trains
 
@@ -185,8 +189,12 @@ class MachineCount:
             return state
         shared = self._find_shared_seconds(state, costs)
         loses_time = trade_offs.prefers_one_machine(costs.alone, shared, self._count_steps_left(state))
+        if stays_whole := protects_batch_norm(state, self._data):
+            shared = costs.shared
+            stays_whole = loses_time = not (costs.alone and trade_offs.is_clear_gain(costs.alone, shared))
         is_slower = bool(costs.alone) and (loses_time or not self._can_share)
-        if self._is_timing_due(state, costs, is_slower=is_slower):
+        must_wait = stays_whole and not (costs.alone and self._can_stop_others(state))
+        if must_wait or self._is_timing_due(state, costs, is_slower=is_slower):
             return _update(state, needs_timing=True)
         was_apart = state.use.is_apart
         state = _update(state, needs_timing=False, is_apart=False)

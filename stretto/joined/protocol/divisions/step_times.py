@@ -33,7 +33,8 @@ def measure(state: RunState, active: Sequence[Participant]) -> StepTimes:
         # Exchanges may slow the micro-batches down, as on shared cores. So a quicker time holds while it is fresh.
         earlier = times.whole if step - times.timed_at <= FRESH_STEPS else {}
         times = replace(times, whole={machine: min(x, earlier.get(machine, x)) for machine, x in sums.items()})
-    times = replace(times, slowness=_find_slowness(times))
+    savings = [saving for one in active if (saving := one.report.data.slice_saving) is not None]
+    times = replace(times, slowness=_find_slowness(times), slice_saving=min(savings, default=times.slice_saving))
     if not state.use.exchanges:
         return replace(times, shared=(), window=Window(), lost=0.0)
     return _time_shared_steps(state, times, active)

@@ -1,7 +1,8 @@
-"""Chooses, before each round, whether the machines take turns. ``trade_offs.py`` has the default's conditions."""
+"""Chooses, before each round, whether the machines take turns. ``trade_offs.py`` has the conditions."""
 
 from __future__ import annotations
 
+import dataclasses
 import statistics
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
@@ -55,9 +56,9 @@ class TurnChoice:
         return not has_obstacle and TURN_TAKING not in self._config.disabled_shortcuts
 
     def find_first_step(self, state: RunState, alone: float) -> int | None:
-        """Return the step after which the default may take turns; None if it never does."""
+        """Return the step after which ``--fastest`` may take turns; None if it never does."""
         first = trade_offs.find_first_turn(alone, state.last_step)
-        if first is None or not self.are_possible:
+        if first is None or self._config.keeps_training or not self.are_possible:
             return None
         return max(first if state.sharing.turns_since is None else 0, state.use.avoids_turns_until)
 
@@ -90,7 +91,16 @@ class TurnChoice:
         """Return whether the default ends its turns: they are impossible, or have been no clear gain for a while."""
         times = state.use.times
         are_slow = len(times.shared) == step_times.WINDOWS and times.in_vain >= _PATIENCE_SECONDS
-        return are_slow or not self.are_possible
+        return are_slow or self._config.keeps_training or not self.are_possible
+
+    def predict_gain(self, state: RunState, step: StepCosts) -> float:
+        """Return how many times as fast ``--fastest`` would make a long run of one machine; 0 if it would not help."""
+        if not (self._config.keeps_training and self.are_possible and len(self._machines) > 1):
+            return 0.0
+        if trade_offs.find_first_turn(step.alone, state.last_step) is None:
+            return 0.0
+        seconds = self.find_costs(state, dataclasses.replace(step, steps_left=trade_offs.LONG_TRAINING)).seconds
+        return step.alone / seconds if trade_offs.is_fast_enough_for_turns(step.alone, seconds) else 0.0
 
     def give_up(self, use: MachineUse) -> MachineUse:
         pause = _PAUSE_SECONDS * (1 << use.failed_turns) / min(use.times.whole.values(), default=1.0)

@@ -13,7 +13,7 @@ from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.hooks.shared.shortcuts import SLICING
 from stretto.joined.protocol import attendance, rates
 from stretto.joined.protocol.attendance import is_current
-from stretto.joined.protocol.divisions import can_share_steps, division_of
+from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.machine_use import MachineUse
 from stretto.joined.protocol.plan import Plan
 from stretto.joined.protocol.reporting.advice import advise_shares
@@ -252,7 +252,7 @@ class Notices:
             if SLICING in config.disabled_shortcuts and data.recipe.micro_batches == 1:
                 obstacle = because(Cause.NO_SLICES)
             line = describe_choice(self._name(use.trainer), plan.state.global_step, use.comparison, obstacle)
-            advice = advise_sharing(data, config.machines)
+            advice = advise_sharing(data, config, use.comparison)
             has_advice = use.comparison.machines > 1 and plan.state.sharing.turns_since is None
             self._say(f"{line}. {advice}" if has_advice else line)
         elif use.calls_spares and not self._use.calls_spares:
@@ -261,7 +261,7 @@ class Notices:
             )
         elif may_name_turns and plan.state.sharing.has_turns and not self._has_named_turns:
             self._start = None
-            self._say(describe_turns(plan.state, can_share=can_share_steps(config, plan.participants[0].report.data)))
+            self._say(describe_turns(plan.state))
         elif before.sharing.has_turns and not use.takes_turns and len(plan.weights) > 1:
             self._say(describe_end_of_turns(plan.state, plan.participants))
         elif use.trainer is None and _has_divided(plan.state, config):

@@ -132,7 +132,8 @@ class Progress:
         if state.use.times.whole:
             self._speeds_alone = {}
         for number, report in reports.items():
-            self._advice_for_sharing = "" if state.sharing.turns_since else advise_sharing(report.data, config.machines)
+            advice = advise_sharing(report.data, config, state.use.comparison)
+            self._advice_for_sharing = "" if state.sharing.turns_since else advice
             if _is_timed(report) and (speed := division.measure_pace(state, report).alone):
                 self._speeds_alone[number] = speed
         self._add_times(work, reports)

@@ -6,6 +6,7 @@ from stretto.hooks.messages.data import DataState
 from stretto.hooks.shared.reasons import Reason
 from stretto.joined.protocol.machine_use import Comparison
 from stretto.joined.protocol.reporting.reasons import since
+from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.trade_offs import may_divide_epochs
 
 
@@ -30,8 +31,15 @@ def describe_call(comparison: Comparison) -> str:
     )
 
 
-def advise_sharing(data: DataState, machines: int) -> str:
-    if not data.recipe.turn_obstacle:
+def advise_sharing(data: DataState, config: RunConfig, comparison: Comparison) -> str:
+    """Idle machines cost money."""
+    machines = config.machines
+    if gain := comparison.gain_of_fastest:
+        return (
+            f"With --fastest, a long run would be about {gain:.1f} times as fast, but have larger batches. To change "
+            "to that, stop the run, and repeat its command with --resume --fastest"
+        )
+    if not (data.recipe.turn_obstacle or config.keeps_training):
         return "A long training takes turns later if that pays; --divide turns does at once, but trains another model"
     advice = "Sharing would need more samples in a step, or a faster network"
     if may_divide_epochs(data, machines):

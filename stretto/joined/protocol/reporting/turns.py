@@ -10,7 +10,7 @@ from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Participant
 
 
-def describe_turns(state: RunState, *, can_share: bool) -> str:
+def describe_turns(state: RunState) -> str:
     """Return the line for turns that begin with the newest assignment, or go on after a resume."""
     start = max(state.global_step + 1, state.sharing.assignments[-1].start)
     line = f"from step {start:,} on, the machines take turns at whole batches"
@@ -20,7 +20,7 @@ def describe_turns(state: RunState, *, can_share: bool) -> str:
     before = spell_seconds(comparison.alone * state.use.before_turns)
     return (
         f"{line}, so a step may take {spell_seconds(comparison.shared)} instead of {before}. {TURNS_CAVEAT}; "
-        f"{'--divide steps' if can_share else 'a run on one machine'} keeps the model"
+        "a run without --fastest keeps the model"
     )
 
 

@@ -6,14 +6,13 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.hooks.shared.tiles import EXACT, Precision, Tiles
 from stretto.joined.protocol import events
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.ports import GradientBuffer, Group, Host
-from stretto.joined.protocol.run_state import MIN_INTERVAL, RunState
+from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig, RunState
 from stretto.joined.protocol.sharing import Timing
 from stretto.joined.protocol.status import Participant, Status
 from stretto.joined.protocol.sync import choosing
@@ -37,13 +36,13 @@ _PROBING: Final = 0.01
 
 
 class LinkMonitor:
-    """Measures the link, and chooses the bits of the gradients by it. ``options`` returns those of the run."""
+    """Measures the link, and chooses the bits of the gradients by it. ``config`` returns that of the run."""
 
-    def __init__(self, host: Host, group: Group, gradients: GradientBuffer, options: Callable[[], Options]) -> None:
+    def __init__(self, host: Host, group: Group, gradients: GradientBuffer, config: Callable[[], RunConfig]) -> None:
         self._host = host
         self._group = group
         self._gradients = gradients
-        self._options = options
+        self._config = config
 
     def must_begin(self, state: RunState, offers: Offers, machines: int) -> bool:
         """Return whether the measurements say nothing.
@@ -53,14 +52,14 @@ class LinkMonitor:
         own = state.all_reduce
         if not own.bits or _count_bytes(offers)[EXACT] > 2 * own.sizes[EXACT]:
             return True
-        if self._options().gradient_bits is not None:
+        if self._config().options.gradient_bits is not None:
             return False
         return bool(own.seconds) if machines == 1 else not own.seconds and own.sizes[EXACT] > _UNPROBED_BYTES
 
     def begin(self, state: RunState, offers: Offers, machines: int) -> RunState:
         """Choose the bits without timings. A lone machine sends nothing."""
         sizes = _count_bytes(offers)
-        bits = self._options().gradient_bits
+        bits = self._config().options.gradient_bits
         if bits is not None or machines == 1 or sizes[EXACT] <= _UNPROBED_BYTES:
             return apply(state, events.BitsChosen(bits or EXACT, sizes, {}))
         costs, _ = self._probe(sizes, state.delay)
@@ -69,7 +68,7 @@ class LinkMonitor:
         bits = choosing.limit_to_worthwhile(EXACT, choosing.choose_first(costs), costs, left)
         state = apply(state, _choose(max(bits, self._find_least_bits(offers, 1)), costs))
         computing = max(offer.seconds for offer in offers.values())
-        is_hopeless = choosing.is_hopeless(costs, computing) and not state.use.avoids_local_steps
+        is_hopeless = choosing.is_hopeless(costs, computing) and self._allows_local_steps(state)
         if is_hopeless and is_worth_another_model(costs.seconds(LEAST_BITS), left):
             return apply(state, _blame_link(costs, computing))
         return state
@@ -87,17 +86,21 @@ class LinkMonitor:
         own = state.all_reduce
         sizes = choosing.limit_rounding(own.sizes, self._find_least_bits(offers, own.all_reduces))
         costs, computing = choosing.estimate(own.timings[-choosing.FEW_TIMINGS :], own.bits, sizes, state.delay)
-        bits = self._options().gradient_bits or _review_bits(state, sizes)
+        bits = self._config().options.gradient_bits or _review_bits(state, sizes, self._allows_local_steps(state))
         if bits == LOCAL_STEPS:
             return apply(state, _choose(own.bits, costs), _blame_link(costs, computing))
         all_reduces = max(own.all_reduces, *(offer.ordinal + 1 for offer in offers.values()))
         return apply(state, _choose(max(bits, self._find_least_bits(offers, all_reduces)), costs))
 
+    def _allows_local_steps(self, state: RunState) -> bool:
+        return not (state.use.avoids_local_steps or self._config().keeps_training)
+
     def _find_least_bits(self, offers: Offers, all_reduces: int) -> int:
-        if self._gradients.is_in_memory and self._options().gradient_bits in (None, EXACT):
+        named_bits = self._config().options.gradient_bits
+        if self._gradients.is_in_memory and named_bits in (None, EXACT):
             return EXACT
         orthogonalizes = any(offer.orthogonalizes for offer in offers.values())
-        return choosing.least_bits(all_reduces, orthogonalizes=orthogonalizes and self._options().gradient_bits is None)
+        return choosing.least_bits(all_reduces, orthogonalizes=orthogonalizes and named_bits is None)
 
     def look_for_recovery(self, state: RunState, participants: Sequence[Participant]) -> RunState:
         """Before a round of local steps, probe the link if that is due."""
@@ -105,6 +108,8 @@ class LinkMonitor:
         active = [one for one in participants if not state.of(one.machine).is_behind]
         if own.probe_step is None or len(active) < 2 or len({one.global_step for one in active}) > 1:
             return state
+        if self._config().keeps_training:  # (the run was resumed without --fastest)
+            return apply(state, events.LinkRecovered())
         step = active[0].global_step
         if step < own.probe_step or 0 <= (state.last_step or 0) - step < MIN_INTERVAL:
             return state
@@ -151,10 +156,10 @@ def _time_cycle(state: RunState, active: Sequence[Participant]) -> float:
     return max(turns.get(one.machine, 0) * one.report.whole_seconds for one in active)
 
 
-def _review_bits(state: RunState, sizes: Mapping[int, int]) -> int:
+def _review_bits(state: RunState, sizes: Mapping[int, int], allows_local_steps: bool) -> int:
     own = state.all_reduce
     wanted = choosing.review(own.timings, own.bits, sizes, state.delay)
-    if state.use.avoids_local_steps:
+    if not allows_local_steps:
         wanted = max(wanted, LEAST_BITS)
     if state.use.is_undivided and state.use.needs_timing:
         return own.bits  # If one machine takes over, it has exactly the script's model.
