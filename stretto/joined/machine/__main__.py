@@ -8,6 +8,7 @@ import signal
 import sys
 import threading
 import time
+from queue import SimpleQueue
 from typing import Final
 
 if __name__ == "__main__":
@@ -47,7 +48,8 @@ class _Stop:
         self.rounds: Machine | None = None
         self.disk: ThisDisk | None = None
         self.exit_code = 0
-        self._is_requested = threading.Event()
+        self._requests = SimpleQueue[int]()
+        """A second signal may interrupt the handler, which would then wait forever for the lock of an ``Event``."""
         threading.Thread(target=self._watch, name="stretto stop", daemon=True).start()
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, self._handle)
@@ -58,10 +60,10 @@ class _Stop:
             sys.exit(self.exit_code)
         self.rounds.is_stopping = True
         self.disk.is_stopping = True
-        self._is_requested.set()
+        self._requests.put(number)
 
     def _watch(self) -> None:
-        self._is_requested.wait()
+        self._requests.get()
         assert self.disk is not None
         self.disk.wait_for_copy()
         ended = None
