@@ -2,7 +2,7 @@
 
     python -m benchmarks.faults.replay
 
-The program takes about ten minutes.
+The program takes about five minutes.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def _time_step(kind: str, steps: int) -> float:
 def main() -> None:
     options = pages.parse(pages.make_parser(__doc__))
     where = machine()
-    steps, runs = (100, 1) if options.quick else (4000, 3)
+    steps, runs = (100, 1) if options.quick else (2000, 3)
     times = [{kind: _time_step(kind, steps) for kind in _KINDS} for _ in range(runs)]
     cells = tuple((name, f"{median(one[kind] for one in times) * 1000:.2f}") for kind, name in _KINDS.items())
     table = Section(title="", headers=("script", f"ms for each of {steps:,} steps, median of {runs}"), cells=cells)

@@ -65,7 +65,7 @@ def find_seeds(*states):
         SimpleNamespace(machine=machine, global_step=0, report=SimpleNamespace(data=state))
         for machine, state in enumerate(states)
     ]
-    return compare_orders(Sharing(), active, is_synchronous=True).seeds
+    return compare_orders(Sharing(), active, is_synchronous=True, is_lone=False).seeds
 
 
 @pytest.mark.parametrize("recipe", [FRAMEWORK, ACCUMULATING, Recipe()])

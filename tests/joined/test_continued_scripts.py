@@ -89,6 +89,26 @@ def test_the_processes_of_a_command_draw_different_numbers(jobs):
     assert len(set(re.findall("drawn .*", training.said))) == 3
 
 
+def test_a_new_loader_for_each_fold_does_not_end_the_claim_of_a_match(jobs):
+    source = """
+        torch.manual_seed(0)
+        model, data = nn.Linear(4, 1), torch.randn(90, 4)
+        optimizer = torch.optim.Adam(model.parameters())
+        for fold in range(3):
+            loader = torch.utils.data.DataLoader(data.roll(30 * fold, 0)[:60], 4, shuffle=True)
+            for _ in range(2):
+                for batch in loader:
+                    optimizer.zero_grad()
+                    model(batch).square().mean().backward()
+                    optimizer.step()
+                    pass_moment()
+        torch.save(model.state_dict(), "out/model.pt")
+    """
+    training = jobs(source=source)
+    training.finish(Stop(0.6))
+    assert is_as_alone(training)
+
+
 def test_a_restart_with_other_inputs_says_so_and_claims_nothing(jobs):
     source = "shift = int.from_bytes(os.urandom(4), 'big') / 2**32\n"
     training = jobs(source=source + "list(make_steps(nn.Linear(4, 1), data=lambda: torch.randn(8, 4) + shift))")

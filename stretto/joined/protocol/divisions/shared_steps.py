@@ -124,7 +124,8 @@ class SharedSteps:
         sharing = replace(state.sharing, machines=self._config.machines)
         if active:
             is_synchronous = self.sync_mode(state).is_synchronous
-            sharing = step_tally.compare_orders(sharing, active, is_synchronous=is_synchronous)
+            is_lone = state.use.is_undivided and len(active) == 1
+            sharing = step_tally.compare_orders(sharing, active, is_synchronous=is_synchronous, is_lone=is_lone)
         if data_checks.have_tolerated_differences(state, participants):
             sharing = replace(sharing, had_other_data=True)
         recipe = first.report.data.recipe

@@ -52,8 +52,11 @@ def settle(state: RunState, plan: Plan, survivors: Collection[int | None]) -> Sh
     )
 
 
-def compare_orders(sharing: Sharing, active: Sequence[Participant], *, is_synchronous: bool) -> Sharing:
-    """Return the sharing with the seeds that scripts need to get the run's order of samples."""
+def compare_orders(sharing: Sharing, active: Sequence[Participant], *, is_synchronous: bool, is_lone: bool) -> Sharing:
+    """Return the sharing with the seeds that scripts need to get the run's order of samples.
+
+    ``is_lone``: whether one script has made all steps whole, and so had no other to agree with.
+    """
     first = min(active, key=lambda one: one.machine in sharing.returned)
     if (leading := first.report.data.reading) is None:
         return sharing
@@ -64,7 +67,7 @@ def compare_orders(sharing: Sharing, active: Sequence[Participant], *, is_synchr
     is_comparable = are_in_lockstep or compares_inputs or leading.is_regular or recipe.counts_steps
     epochs = {}
     differ = False
-    had_other_data = sharing.had_other_data or not is_comparable
+    had_other_data = sharing.had_other_data or not (is_comparable or is_lone)
     for one in active:
         if (own := one.report.data.reading) is None or one.global_step != first.global_step:
             continue
