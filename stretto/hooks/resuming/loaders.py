@@ -6,7 +6,6 @@ of its worker's generators. The save has the latest ones, and the replay sends t
 
 from __future__ import annotations
 
-import marshal
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
@@ -47,11 +46,19 @@ class NumberedIndices(list[Any]):
     is_needed = False
 
 
+@dataclass(frozen=True)
+class _Tag:
+    source: int
+    place: tuple[int, int]
+    number: int
+    states: States
+
+
 class _Loaded(NamedTuple):
-    """A batch with a tag. A loader pins the tensors of a named tuple, and leaves bytes alone."""
+    """A batch with a tag. A loader pins the tensors of a named tuple, and leaves other objects alone."""
 
     batch: Any
-    tag: bytes
+    tag: _Tag
 
 
 @dataclass
@@ -201,20 +208,20 @@ class LoaderStates:
         if indices.states is not None:
             set_states(indices.states)
         batch = proceed(fetcher, list(indices))
-        states = get_states() if is_in_worker else indices.states or present
+        states = get_states() if present is None else indices.states or present
         if indices.states is not None and present is not None and not self.is_replaying:
             set_states(present)
-        return _Loaded(batch, marshal.dumps((indices.source, indices.place, indices.number, states)))
+        return _Loaded(batch, _Tag(indices.source, indices.place, indices.number, states))
 
     def _draw_batch(self, proceed: Function, iterator: Any) -> Any:
         with assigned(self._watch, "is_loading", True):
             loaded = proceed(iterator)
         if not isinstance(loaded, _Loaded):
             return loaded
-        source, place, number, states = marshal.loads(loaded.tag)
-        if (current := self._passes.get(source)) is not None and current.place == place:
+        tag = loaded.tag
+        if (current := self._passes.get(tag.source)) is not None and current.place == tag.place:
             with unrecorded:
-                self._on_batch(source, current, number, states, loaded.batch)
+                self._on_batch(tag.source, current, tag.number, tag.states, loaded.batch)
         return loaded.batch
 
     def _on_batch(self, source: int, current: _Pass, number: int, states: States, batch: Any) -> None:
