@@ -27,6 +27,8 @@ from torch.utils.data import (
     IterableDataset,
 )
 
+from stretto.hooks.data.random_streams import CommonState, RandomStreams
+
 
 def test_the_set_up_is_equal_on_all_machines_and_later_random_numbers_differ():
     def script(rank):
@@ -250,3 +252,12 @@ def test_a_resume_with_restored_generators_continues_with_the_next_order():
     assert [rank.result[0] for rank in after] == [rank.result[1] for rank in before]
     assert after[0].result[1] != after[1].result[1]
     assert disagreements(before[0], after[1]) == []
+
+
+def test_the_common_stream_leaves_numpy_the_normal_number_that_it_has_cached():
+    expected = np.random.RandomState(0).randn(2).tolist()
+    np.random.seed(0)
+    first = np.random.randn()
+    with CommonState(RandomStreams(0), 0):
+        np.random.randn()
+    assert [first, np.random.randn()] == expected

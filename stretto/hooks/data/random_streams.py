@@ -129,6 +129,7 @@ class RandomStreams:
         """The threads that are inside a :class:`CommonState`."""
         self._parked: tuple[Any, Any] = None, None
         """Meanwhile, the script's state of Python's generator, and its bit generator of NumPy."""
+        self._parked_normal: dict[str, Any] | None = None
         self._locks: dict[int, threading.RLock] = {}
         self.passes: dict[int, tuple[int, Tensor]] = {}
         """By loader, the step after which its latest pass has begun, and the state of PyTorch's CPU generator then."""
@@ -276,6 +277,7 @@ class RandomStreams:
         with self._lock:
             if self._borrowers:
                 self._parked = _seeded_states(python, numpy)
+                self._parked_normal = None
             else:
                 random.seed(python)
                 if HAS_NUMPY:
@@ -335,6 +337,7 @@ class RandomStreams:
         with self._lock:
             if not self._borrowers:
                 self._parked = _get_states()
+                self._parked_normal = _find_cached_normal()
             self._borrowers.add(threading.get_ident())
             _set_states(*states)
 
@@ -345,6 +348,8 @@ class RandomStreams:
             self._borrowers.discard(threading.get_ident())
             if not self._borrowers:
                 _set_states(*self._parked)
+                if self._parked_normal is not None:
+                    np.random.set_state(self._parked_normal)
             return states
 
 
@@ -354,6 +359,12 @@ def _seeded_states(python: int, numpy: int) -> tuple[Any, Any]:
 
 def _get_states() -> tuple[Any, Any]:
     return random.getstate(), np.random.mtrand.get_bit_generator() if HAS_NUMPY else None
+
+
+def _find_cached_normal() -> dict[str, Any] | None:
+    """Return NumPy's state if it holds the second of a pair of normal numbers. Another bit generator drops that."""
+    state: Any = np.random.get_state(legacy=False) if HAS_NUMPY else None
+    return state if state and state["has_gauss"] else None
 
 
 def _set_states(python: Any, numpy: Any) -> None:
