@@ -218,6 +218,14 @@ def test_a_result_that_was_lost_with_the_disk_is_named_and_not_invented(jobs):
     assert not (training.project / "best.pt").exists()
 
 
+def test_events_that_were_lost_with_the_disk_are_written_again_and_named(jobs):
+    pytest.importorskip("torch.utils.tensorboard")
+    source = "from torch.utils.tensorboard import SummaryWriter\nwriter = SummaryWriter('logs')\n"
+    training = jobs(source=source + LOOP + "    writer.add_scalar('loss', loss.item(), step)\nwriter.close()")
+    training.finish(Stop(0.4, takes_disk=True), Stop(0.8, "power cut"))
+    assert not training.list_differences() and "the replay has written 'logs/" in training.said
+
+
 def test_a_link_to_the_latest_checkpoint_is_replaced_as_alone(jobs):
     source = """
         torch.manual_seed(0)

@@ -289,9 +289,9 @@ class RunFiles:
         if source is None and _has(target, replace(saved, is_stream=False)) and target.lstat().st_nlink == 1:
             pass
         elif source is None and not os.path.lexists(own):
-            is_text = _is_text(target)
-            (result.rebuilt if is_text else result.lost).extend([target] * saved.is_of_training)
-            if saved.is_of_training and not is_text:
+            is_log = _is_text(target) or (is_stream and target.is_file())
+            (result.rebuilt if is_log else result.lost).extend([target] * saved.is_of_training)
+            if saved.is_of_training and not is_log:
                 target.unlink(missing_ok=True)
         elif source is None:
             _copy(own, target, in_place=target in in_use)
