@@ -255,6 +255,13 @@ def test_a_shell_that_moves_each_model_of_a_sweep_gets_the_right_ones(jobs):
 # Whatever outlives a replay
 
 
+@pytest.mark.parametrize("by", ["power cut", "crash"])
+def test_a_stop_in_the_first_steps_of_a_second_training_keeps_the_last_numbers_of_the_first(jobs, by):
+    training = jobs(trainings="teacher", habits=("clips", "predictions"))
+    training.finish(Stop(0.53, by))
+    assert is_as_alone(training)
+
+
 @pytest.mark.parametrize(
     "register", ["model.register_full_backward_hook", "model.weight.register_hook", "model.register_forward_hook"]
 )

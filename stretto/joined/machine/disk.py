@@ -106,6 +106,9 @@ class ThisDisk(Disk):
         self._has_full_copy = False
         """Whether the last copy is from before an evaluation or a checkpoint of the script."""
         self._is_save_urgent = False
+        self._is_ambiguous = False
+        """Whether the last round has followed the first update of a new optimizer. That shares its number with the step
+        before, at which a restarted script would stop. So the next step is copied instead."""
         self._kept = ScriptState(group.label, memory, on_disk, host.continuation)
         self._kept_at = -math.inf
         self._found: SavedRun | None = None
@@ -227,7 +230,7 @@ class ThisDisk(Disk):
         self._can_ask_for_round = self._trainer == self._machine or is_shared
         if self._backup is not None and state.round:
             self._backup.follow(state.leader, self._machine)
-        if self._is_save_urgent:
+        if self._is_save_urgent and not self._is_ambiguous:
             self._is_save_urgent = False
             self._hurry()
         return state
@@ -275,7 +278,7 @@ class ThisDisk(Disk):
 
     def _snapshot_if_better(self, state: RunState) -> SavedRun | None:
         """A slightly older state that is complete is worth more, unless it does not know that a training has ended."""
-        saved = None if self._model.skipped_rounds else self._snapshot(state)
+        saved = None if self._model.skipped_rounds or self._is_ambiguous else self._snapshot(state)
         if saved is None or saved.header.is_complete or is_at_end(state):
             return saved
         if state.use.trainer not in (None, self._machine):
@@ -323,9 +326,16 @@ class ThisDisk(Disk):
         elif sync_mode_of(self._model.config, state).is_synchronous:
             self._kept.keep_optimizer(script, state.global_step)
             self._note_used_files()
-        if self._memory.is_save_wanted and not (self._model.skipped_rounds and self._saver):
+        was_ambiguous = self._is_ambiguous
+        has_new_optimizer = report is not None and report.optimizers_since > state.global_step
+        self._is_ambiguous = has_new_optimizer and script.briefing.is_alone and not was_ambiguous
+        if self._is_ambiguous:
+            self._has_full_copy = False
+            self._is_save_urgent |= self._memory.is_save_wanted
+            self._memory.wish_for_copy()
+        elif self._memory.is_save_wanted and not (self._model.skipped_rounds and self._saver):
             self._memory.note_save()
-            self._is_save_urgent = True
+            self._is_save_urgent |= self.is_stopping or not was_ambiguous
 
     def _note_used_files(self) -> None:
         if self._folder is not None:

@@ -82,6 +82,9 @@ class SharedMemory:
     def reset_past(self) -> None:
         self._header[HAS_FALSE_PAST] = 0
 
+    def wish_for_copy(self) -> None:
+        self._header[IS_SAVE_WANTED] = 1
+
     def wish_for_last_save(self) -> None:
         self._header[IS_LAST_SAVE] = self._header[IS_SAVE_WANTED] = 1
 
