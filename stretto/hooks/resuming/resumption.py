@@ -243,18 +243,22 @@ class Resumption:
     def _after_framework(self) -> None:
         if not self.is_replaying:
             self._trainings.after_framework()
-            self._of_framework = self.variables.describe()
+            self._of_framework = {"variables": self.variables.describe(), "files": self._describe_files()}
         elif self._ending is not None and self._ending["at end"] is not None:
             set_states(self._ending["at end"])
         self.variables.forget_outer()
 
     def _describe_end(self, place: Place) -> dict[str, Any]:
-        """The variables are those of the end of a framework's training, or else those of the last step, if saved."""
+        """That of a framework is from before the next one has made its folders. A plain loop has its last save."""
+        if self._of_framework is not None:
+            return self._of_framework
         saved = None if self._attached_at != place else self._read_state()
-        variables = self._of_framework or (saved["variables"] if saved else self.variables.describe())
-        has_died = not (saved or self._of_framework) and not self._attached_variables <= variables["values"].keys()
-        files = self._files.describe() if self._rank.number == 0 else {}
-        return {"variables": None if has_died else variables, "files": files}
+        variables = saved["variables"] if saved else self.variables.describe()
+        has_died = not saved and not self._attached_variables <= variables["values"].keys()
+        return {"variables": None if has_died else variables, "files": self._describe_files()}
+
+    def _describe_files(self) -> dict[str, Any]:
+        return self._files.describe() if self._rank.number == 0 else {}
 
     def _read_state(self) -> Any:
         """A restart may have more ranks."""
