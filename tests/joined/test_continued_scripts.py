@@ -226,6 +226,14 @@ def test_events_that_were_lost_with_the_disk_are_written_again_and_named(jobs):
     assert not training.list_differences() and "the replay has written 'logs/" in training.said
 
 
+def test_a_log_that_gets_its_first_row_after_the_save_has_it_once(jobs):
+    source = "Path('log.csv').write_text('step\\n')\n" + LOOP
+    source += "    if step == 31:\n        with open('log.csv', 'a') as log:\n            print(step, file=log)"
+    training = jobs(source=source)
+    training.finish(Stop(0.55, "crash"))
+    assert is_as_alone(training)
+
+
 def test_a_link_to_the_latest_checkpoint_is_replaced_as_alone(jobs):
     source = """
         torch.manual_seed(0)

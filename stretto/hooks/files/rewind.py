@@ -217,7 +217,8 @@ class RunFiles:
                 if source is None:
                     result.lost.append(target)
                 else:
-                    _copy(source, target, one.size if one.is_stream else None, in_place=one.is_stream)
+                    size = None if target in result.later and not one.is_stream else one.size
+                    _copy(source, target, size, in_place=one.is_stream)
                     self._journal.add("written", target, Written(step=one.step))
         for path, place in self._list_hidden().items() if until else ():
             if path not in self._journal.written and place.lstat().st_mtime < until:
@@ -236,8 +237,9 @@ class RunFiles:
             link_or_copy(path, self._journal.folder / "kept" / repr(self._journal.boundary) / path.relative_to("/"))
 
     def _find_version(self, path: Path, saved: SavedFile) -> Path | None:
-        """The script may have renamed the file since."""
-        if _has(self._place_of(path), saved):
+        """The script may have renamed the file since, or may have begun to append to a small one."""
+        may_grow = saved.is_stream or 0 <= saved.size <= MAX_SETTINGS_BYTES
+        if _has(self._place_of(path), replace(saved, is_stream=may_grow)):
             return self._place_of(path)
         others = (*walk_files(self._journal.folder / "kept"), *self._list_hidden().values()) if saved.size else ()
         return next((one for one in others if _has(one, saved)), None)
@@ -296,7 +298,7 @@ class RunFiles:
         elif source is None:
             _copy(own, target, in_place=target in in_use)
             result.later += [target] * saved.is_of_training
-        elif source == own and target not in in_use and not is_stream:
+        elif source == own and target not in in_use and not is_stream and _has(own, saved):
             move_file(source, target)
         else:
             _copy(source, target, saved.size, in_place=target in in_use)
