@@ -2,7 +2,7 @@
 
     python -m benchmarks.faults.replay
 
-The program takes about five minutes.
+The program takes about ten minutes.
 """
 
 from __future__ import annotations
