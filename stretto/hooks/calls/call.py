@@ -73,7 +73,8 @@ def is_ordinary(
 ) -> bool:
     """Return whether these arguments of ``torch.autograd.backward()`` only add the gradients of one loss."""
     is_loss = isinstance(loss, Tensor) and loss.requires_grad and grad_tensors is None
-    return is_loss and all(x is None for x in (*rest, *more.values())) and not (retain_graph or create_graph)
+    has_defaults = all(x is None or x is False for x in (*rest, *more.values()))  # (new releases add flags)
+    return is_loss and has_defaults and not (retain_graph or create_graph)
 
 
 class Call:
