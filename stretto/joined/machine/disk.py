@@ -43,7 +43,7 @@ from stretto.joined.protocol.layout import count_weights
 from stretto.joined.protocol.leadership import seniority
 from stretto.joined.protocol.ports import Script
 from stretto.joined.protocol.record import Record
-from stretto.joined.protocol.resuming import is_at_end
+from stretto.joined.protocol.resuming import adopt_choices, is_at_end
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Status, has_newcomer
 from stretto.joined.result.places import folder_of
@@ -393,7 +393,7 @@ class ThisDisk(Disk):
             return None
         self._unpack(self._found)
         header = self._found.header
-        header = replace(header, config=header.config.with_choices_of(self._launch.options))
+        header = replace(header, config=adopt_choices(header.config, self._launch.options))
         self._found = SavedRun(header, self._found.tensors)
         division = division_of(header.config)
         division.check_resize(self._launch.machines)

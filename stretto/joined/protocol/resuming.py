@@ -6,15 +6,18 @@ show which one that is. So with shared steps, they begin as in a new run, and th
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from stretto.errors import UsageError
 from stretto.hooks.messages.leader import ENDING, STOP, TrainingHistory, step_of_ending
+from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined.protocol import checks, events
 from stretto.joined.protocol.disk import Disk, Saved
-from stretto.joined.protocol.divisions import sync_mode_of
+from stretto.joined.protocol.divisions import division_of, sync_mode_of
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.machine_use import MachineUse
@@ -29,6 +32,24 @@ def begin_again(saved: Saved) -> RunState:
     if sync_mode_of(saved.config, saved.state).is_synchronous:
         return state
     return apply(state, events.DeviationFound(because(Cause.EARLIER_LOCAL_STEPS)))
+
+
+def adopt_choices(saved: RunConfig, options: Options) -> RunConfig:
+    """Return the configuration of a saved run that continues with the ``--fastest`` and ``--divide`` of these options.
+
+    Raises:
+        UsageError: its scripts have begun in a way that rules out that division.
+    """
+    kept = dataclasses.replace(saved.options, fastest=options.fastest)
+    if options.divide == kept.divide or options.divide not in ("steps", "turns"):
+        return replace(saved, options=kept)
+    division = division_of(saved)
+    if division.has_shards or (division.has_only_turns and options.divide == "steps"):
+        way = "divides its epochs" if division.has_shards else "has only whole batches"
+        raise UsageError(
+            f"the saved run {way}, and cannot change to --divide {options.divide}; leave that or --resume out"
+        )
+    return replace(saved, options=dataclasses.replace(kept, divide=options.divide, may_train_alone=False))
 
 
 def choose_trainer(config: RunConfig, state: RunState) -> RunState:

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import dataclasses
 from typing import Final
 
 from msgspec import Struct
-from msgspec.structs import replace
 
-from stretto.errors import UsageError
 from stretto.hooks.messages.data import Probe
 from stretto.hooks.messages.leader import Decision
 from stretto.hooks.messages.rounds import Rates
 from stretto.hooks.settings import Options
-from stretto.hooks.shared.recipes import EPOCHS, TURNS
 from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.ledger import Ledger
@@ -71,22 +67,6 @@ class RunConfig(Struct, kw_only=True):
     def keeps_training(self) -> bool:
         """Whether it keeps the script's batches, steps and optimizer on any link."""
         return self.may_train_alone and self.options.keeps_training
-
-    def with_choices_of(self, options: Options) -> RunConfig:
-        """Return the configuration of a saved run that continues with these options.
-
-        Raises:
-            UsageError: its scripts have begun in a way that rules out their ``--divide``.
-        """
-        kept = dataclasses.replace(self.options, fastest=options.fastest)
-        if options.divide == kept.divide or options.divide not in ("steps", "turns"):
-            return replace(self, options=kept)
-        if self.division == EPOCHS or (self.division == TURNS and options.divide == "steps"):
-            way = "divides its epochs" if self.division == EPOCHS else "has only whole batches"
-            raise UsageError(
-                f"the saved run {way}, and cannot change to --divide {options.divide}; leave that or --resume out"
-            )
-        return replace(self, options=dataclasses.replace(kept, divide=options.divide, may_train_alone=False))
 
     @property
     def first_fractions(self) -> tuple[float, ...]:
