@@ -48,7 +48,7 @@ ENDS_BY_DEFAULT: Final = 13
 CHECKSUMS: Final = range(128, HEADER_BYTES // 8)
 """A number for each rank: the checksum of the model with which it has ended, or 0."""
 
-ENDS_WORKERS: Final = signal.SIGWINCH
+ENDS_WORKERS: Final[int] = getattr(signal, "SIGWINCH", 0)  # (the simulator also runs on Windows)
 """By this signal, a process ends its data workers, which outlast SIGTERM. Any other child ignores it."""
 HOLD_SECONDS: Final = 10.0
 """How long a stop waits for the end of a step. A preemption may give half a minute, and the backup needs some of it."""
