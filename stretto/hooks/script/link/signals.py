@@ -3,10 +3,13 @@
 A shutdown, ``scancel`` and most clusters send SIGTERM to all processes of a job at once, and a login session SIGHUP
 too. The rank holds these until the last save is made, and then does what the script would have done. SIGUSR1 and
 SIGUSR2 are warnings: they lead to a save, and to the script's handler if it has one.
+
+A second signal can interrupt any line here. So nothing here takes a lock, as the classes of ``threading`` would.
 """
 
 from __future__ import annotations
 
+import _thread
 import math
 import os
 import signal
@@ -35,7 +38,6 @@ class Signals:
         self._controller = controller
         self._connection: MachineConnection | None = None
         self._held: dict[int, Callable[[], None]] = {}
-        self._timer: threading.Timer | None = None
         self._held_at = self._noticed_at = -math.inf
         self._repeats_until: dict[int, float] = {}
         """The machine process passes on a signal that the script may have got already."""
@@ -103,8 +105,6 @@ class Signals:
         if not callable(own):
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
-        if self._connection is not None and not self._connection.is_ending:
-            self._repeats_until[number] = time.monotonic() + _ARRIVAL_SECONDS
         self._pass_on(own, number, frame)
 
     def _can_save(self) -> bool:
@@ -122,19 +122,22 @@ class Signals:
         self._connection.wish_for_save(is_last=True)
         if not self._held:
             self._held_at = time.monotonic()
-            self._timer = threading.Timer(HOLD_SECONDS, os.kill, (os.getpid(), number))  # (no step may follow)
-            self._timer.daemon = True
-            self._timer.start()
+            _thread.start_new_thread(self._repeat_later, (number, self._held_at))
         self._held[number] = end
 
+    def _repeat_later(self, number: int, held_at: float) -> None:
+        """No step may follow that would release the signal."""
+        time.sleep(HOLD_SECONDS)
+        if self._held and self._held_at == held_at:
+            os.kill(os.getpid(), number)
+
     def _release(self) -> None:
-        held = self._held
-        self._held = {}
+        if self._connection is not None:
+            self._repeats_until |= dict.fromkeys(self._held, time.monotonic() + _ARRIVAL_SECONDS)
+        ends = [self._held.pop(number, None) for number in _ENDING]
         self._awaits_signal = False
-        if self._timer is not None:
-            self._timer.cancel()
-        for number in (number for number in _ENDING if number in held):
-            held[number]()
+        for end in filter(None, ends):
+            end()
 
     def after_sync(self) -> None:
         """A step after the last save would be lost."""
@@ -146,6 +149,7 @@ class Signals:
         if self._held and not self._can_save():
             self._release()
         deadline = time.monotonic() + _ARRIVAL_SECONDS
-        while self._awaits_signal and time.monotonic() < deadline:
+        has_come = time.monotonic() < max(self._repeats_until.values(), default=0.0)
+        while self._awaits_signal and not has_come and time.monotonic() < deadline:
             time.sleep(0.01)
         self._awaits_signal = False
