@@ -74,12 +74,6 @@ def _own_state(tmp_path_factory: pytest.TempPathFactory) -> None:
     os.environ["XDG_STATE_HOME"] = str(tmp_path_factory.mktemp("state"))
 
 
-@pytest.fixture(autouse=True, scope="session")
-def _all_machines_train() -> None:
-    """Keep the default from choosing one machine by the clock. The tests of that choice remove the variable."""
-    os.environ["_STRETTO_KEEP_MACHINES"] = "1"
-
-
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Choose the cases of sampled tests, run long tests first, and shuffle the proofs.

@@ -27,7 +27,7 @@ from stretto.hooks.script.gradients.tiled import TiledGradients
 from stretto.hooks.script.optimizers.larger_batches import scale_settings, warm_up
 from stretto.hooks.script.optimizers.momentum import orthogonalizes
 from stretto.hooks.shared.tiles import Precision, TileBucket
-from stretto.joined.protocol.sync.choosing import least_bits
+from stretto.joined.protocol.policy.candidates import least_bits
 
 _MACHINES: Final = 4
 

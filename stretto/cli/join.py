@@ -33,7 +33,7 @@ from stretto.joined.hosts import alone, invited, on_hosts, unfinished
 from stretto.joined.hosts import invitation as invitations
 from stretto.joined.hosts.home_backup import mention_old_backups, send_backup
 from stretto.joined.hosts.invitation import read_invitation
-from stretto.joined.launch import BACKUP_LIMIT, KEEP_MACHINES_VARIABLE, Launch
+from stretto.joined.launch import BACKUP_LIMIT, Launch
 from stretto.joined.launcher import (
     check_options,
     check_unchanged,
@@ -361,7 +361,7 @@ def _make_launch(command: tuple[str, ...], given: dict[str, Any]) -> Launch:
         fastest=bool(given["fastest"]),
         strategy=strategy,
         divide=divide,
-        may_train_alone=divide == "auto" and strategy is None and not os.environ.get(KEEP_MACHINES_VARIABLE),
+        may_train_alone=divide == "auto" and strategy is None,
         data=data,
         trusts_data=given["trust_data"],
         lr_factor=factor,

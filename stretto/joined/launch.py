@@ -12,8 +12,6 @@ OFF: Final = "off"
 BACKUP_LIMIT: Final = 5.0
 SHARED_PATHS_VARIABLE: Final = "STRETTO_SHARED_PATHS"
 """With ``--local``, the folder in which the copies of the command note what they do to their files."""
-KEEP_MACHINES_VARIABLE: Final = "_STRETTO_KEEP_MACHINES"
-"""Stretto's own tests set it. Their toys are faster on one machine, and the clock must not decide what they test."""
 
 
 class Launch(Struct, frozen=True, kw_only=True):

@@ -143,8 +143,9 @@ class SimulatedMesh(Mesh):
         frame.copy_payload()
         connection = self.connection_to(uid)
         if connection is not None:
-            connection.line.send(self.owner.uid, frame)
-            self._data_connections.sent(self.owner.uid, sum(x.nbytes for x in frame.payload))
+            nbytes = sum(x.nbytes for x in frame.payload)
+            connection.line.send(self.owner.uid, frame, nbytes)
+            self._data_connections.sent(self.owner.uid, nbytes)
 
     def connection_to(self, uid: int) -> SimulatedConnection | None:
         connection = self._connections.get(uid)

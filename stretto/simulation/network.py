@@ -3,11 +3,12 @@
 A connection has two ends and a queue in each direction. Each item that is sent schedules one delivery after a random
 delay, and a delivery takes the *first* item of the queue, so the order is kept. While two processes are separated,
 deliveries are counted and made up for later. The message that an end was closed travels behind everything that was sent
-before. When a process dies, the last items on their way may be lost.
+before. When a process dies, the last items on their way may be lost. The data that a process sends shares one link.
 """
 
 from __future__ import annotations
 
+import math
 import random
 from collections import deque
 from collections.abc import Callable
@@ -56,7 +57,10 @@ class _Direction:
 
 
 class Network:
-    """Knows which processes can reach each other, draws delays, and lists all connections."""
+    """Knows which processes can reach each other, draws delays, and lists all connections.
+
+    ``rate``: the bytes that each process can send in a second.
+    """
 
     def __init__(self, clock: VirtualClock, rng: random.Random, scale: float) -> None:
         self.clock, self._rng = clock, rng
@@ -64,11 +68,20 @@ class Network:
         self._groups: dict[int, int] = {}
         self._cuts = 0
         self._queuing = 0.0
+        self.rate = math.inf
+        self._busy_until: dict[int, float] = {}
         self.connections: list[Connection] = []
 
     def delay(self) -> float:
         draw = self._rng.random
         return self._delays[int(3 * draw())] * (1 + draw()) + self._queuing
+
+    def transmit(self, uid: int, nbytes: int) -> float:
+        """Return when these bytes have left a process. Control messages have none, and do not queue."""
+        if not nbytes:
+            return self.clock.now
+        self._busy_until[uid] = max(self.clock.now, self._busy_until.get(uid, 0.0)) + nbytes / self.rate
+        return self._busy_until[uid]
 
     def jam(self, delay: float, seconds: float) -> None:
         """Add a delay to all messages for some seconds."""
@@ -126,7 +139,7 @@ class Connection:
         a, b = self.uids
         return b if uid == a else a
 
-    def send(self, uid: int, item: Any) -> None:
+    def send(self, uid: int, item: Any, nbytes: int = 0) -> None:
         """Send an item from ``uid`` to the other end."""
         if uid not in self.open_ends or self._broken:
             return
@@ -134,8 +147,7 @@ class Connection:
         to = self.other(uid)
         direction = self._directions[to]
         direction.items.append(item)
-        now = net.clock.now
-        direction.last = max(direction.last, now + net.delay())
+        direction.last = max(direction.last, net.transmit(uid, nbytes) + net.delay())
         net.clock.at(direction.last, direction.receiver, lambda: self._deliver(to, direction))
 
     def close(self, uid: int) -> None:

@@ -33,8 +33,8 @@ def test_early_buckets_have_the_bits_of_late_ones_and_are_sent_again_after_an_ed
     rank = warm_rank(bits)
     late = gradients_of(rank)
     offer = rank.step()
-    assert offer.overlap and len(offer.tiles[0]) > 2 and gradients_of(rank).equal(late)
-    assert not rank.step(edit=lambda: [p.grad.data.neg_() for p in rank.weights]).overlap
+    assert offer.is_sent and len(offer.tiles[0]) > 2 and gradients_of(rank).equal(late)
+    assert not rank.step(edit=lambda: [p.grad.data.neg_() for p in rank.weights]).is_sent
     assert gradients_of(rank).equal(-late)
 
 
@@ -64,7 +64,7 @@ def test_the_script_waits_for_its_device_only_after_its_backward_pass_however_ma
     waits = []
     with standin.count() as counts:
         offer = rank.step(after_backward=lambda: waits.append(counts.calls["wait"]))
-    assert offer.overlap and len(offer.tiles[0]) == buckets
+    assert offer.is_sent and len(offer.tiles[0]) == buckets
     assert waits == [0] and counts.calls["side_wait"] == 2 * buckets
     for_uploads = (buckets - 1) // 8  # (they bound the pinned memory)
     assert counts.calls["wait"] == 3 + for_uploads, counts.places
@@ -80,7 +80,7 @@ def test_the_sending_thread_uses_the_device_of_the_parameters():
     current = set()
     stream = torch.standin.stream
     torch.standin.stream = lambda side: current.add(torch.standin.current_device()) or stream(side)
-    assert rank.step().overlap and current == {1}
+    assert rank.step().is_sent and current == {1}
 
 
 class Layer(torch.autograd.Function):
@@ -129,5 +129,5 @@ def test_if_the_host_runs_ahead_each_bucket_leaves_when_the_device_has_finished_
     offer = rank.step(compute_loss=compute_loss)
     device.join()
     assert written == [7, 6, 5, 4, 3, 2, 1][:finished]
-    assert offer.overlap
+    assert offer.is_sent
     assert gradients_of(rank).equal(torch.cat([p.detach().cpu().flatten() for p in rank.weights]))

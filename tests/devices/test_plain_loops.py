@@ -43,7 +43,10 @@ def train(accumulation, machine):
 def run_alone_and_joined(tmp_path, argument):
     environ = os.environ | {"PYTHONPATH": PYTHONPATH}
     script = [sys.executable, __file__, argument]
-    for words in [*script, "alone"], [sys.executable, "-m", "stretto", "join", "--local=2", "--", *script, "{machine}"]:
+    for words in (
+        [*script, "alone"],
+        [sys.executable, "-m", "stretto", "join", "--local=2", "--share=1,1", "--", *script, "{machine}"],
+    ):
         subprocess.run(words, cwd=tmp_path, env=environ, check=True)
     return [torch.load(tmp_path / f"{name}.pt") for name in ("alone", 0, 1)]
 

@@ -68,8 +68,8 @@ def test_the_compiled_checksum_sees_each_edit_and_the_order_of_the_tensors(edit)
 def test_any_write_through_data_after_an_early_send_counts(rank, edit):
     p = rank.weights[-1]
     p.data[-1] *= 1e-8
-    assert [rank.step().overlap is not None for _ in range(3)] == [False, False, True]
-    assert rank.step(edit=lambda: edit(p.grad.data)).overlap is None
+    assert [rank.step().is_sent for _ in range(3)] == [False, False, True]
+    assert not rank.step(edit=lambda: edit(p.grad.data)).is_sent
     edit(wanted := p.detach().clone())
     assert p.grad.equal(wanted)
 

@@ -1,4 +1,4 @@
-"""Without options, a plain loop shares its steps and ends anywhere. One that cannot share them still runs."""
+"""Without a named division, a plain loop shares its steps and ends anywhere. One that cannot share them still runs."""
 
 import re
 import signal
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from support import forked
+from support import forked, scripted_policy
 from test_joined_runs import join as join
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
@@ -24,8 +24,8 @@ def run(join):
 
 @pytest.mark.parametrize(("writes_settings", "options"), [(False, ["--restarts=0"]), (True, [])])
 def test_a_script_that_fails_on_slices_gets_its_own_model_from_one_machine(run, monkeypatch, writes_settings, options):
-    monkeypatch.delenv("_STRETTO_KEEP_MACHINES")
-    ended = run("distinct_samples", *options, writes_settings=writes_settings)
+    scripted_policy.share_if_possible(monkeypatch)
+    ended = run("distinct_samples", *options, chooses=True, writes_settings=writes_settings)
     assert ended.code == 0 and "repeats its first steps" in ended.said and "It matches" in ended.said
     assert ("start once more" in ended.said) == writes_settings and "the last training" not in ended.said
     assert list(Path().glob(".before-restart/*/first-start/last-0"))
@@ -104,9 +104,8 @@ def test_dropout_that_differs_by_machine_passes_a_later_comparison(run):
     assert "slice each batch" in said and CLAIM in said
 
 
-def test_batch_norm_gets_no_slice_that_would_gain_nothing(run, monkeypatch):
-    monkeypatch.delenv("_STRETTO_KEEP_MACHINES")
-    said = run("decides_by", what="samples", has_batch_norm=True).said
+def test_batch_norm_gets_no_slice_that_would_gain_nothing(run):
+    said = run("decides_by", what="samples", chooses=True, has_batch_norm=True).said
     assert "trains alone" in said and "slice each batch" not in said and "It matches" in said
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from support import forked
+from support import forked, scripted_policy
 from test_default_runs import CLAIM
 from test_joined_runs import join as join
 from test_parked_weights import large_model as large_model
@@ -73,16 +73,13 @@ def wait_for_return(machine):
 @pytest.fixture
 def default(monkeypatch):
     """One machine trains, and no turns begin, once the steps cannot be shared. The clock decides nothing."""
-    monkeypatch.delenv("_STRETTO_KEEP_MACHINES")
-    monkeypatch.setattr("stretto.joined.protocol.trade_offs.prefers_one_machine", lambda *_: False)
-    monkeypatch.setattr("stretto.joined.protocol.sync.choosing.prefers_apart", lambda *_: False)
-    monkeypatch.setattr("stretto.joined.protocol.divisions.step_times._NOISE_SECONDS", 1e3)
+    scripted_policy.share_if_possible(monkeypatch)
 
 
 def compare(join, fault, **arguments):
     words = [sys.executable, __file__, fault, "alone", *(f"{name}={value}" for name, value in arguments.items())]
     assert forked.ForkedPopen(words).wait() == 0
-    ended = join(fault, *["--divide=steps"] * (fault == "epoch"), file=__file__, **arguments)
+    ended = join(fault, *["--divide=steps"] * (fault == "epoch"), chooses=True, file=__file__, **arguments)
     assert ended.code == 0 and CLAIM in ended.said
     torch.testing.assert_close(ended.saved(0), ended.saved("alone"))
     return ended.said
@@ -109,6 +106,7 @@ def test_a_large_model_continues_from_the_last_copy_of_its_weights(join):
     assert "only checksums" in said and "after step 30" in said
 
 
+@pytest.mark.usefixtures("default")
 def test_a_script_that_raises_on_a_placeholder_returns_without_them_while_the_other_trains(join):
     said = compare(join, "placeholder", accumulate=2, at=10)
     assert "restarted (1st time) without placeholders" in said and RETRY not in said

@@ -38,7 +38,7 @@ def train(copies):
 
 def test_the_copies_leave_the_model_of_the_script_alone_in_its_place(join, tmp_path, monkeypatch, capfd):
     with pytest.raises(SystemExit) as ending:
-        main(["join", "--local=2", "--all-output", "--restarts=0", "--", sys.executable, __file__])
+        main(["join", "--local=2", "--share=1,1", "--all-output", "--restarts=0", "--", sys.executable, __file__])
     said = capfd.readouterr().err
     assert ending.value.code == 0 and "Error" not in said, said
     assert os.listdir("out") == ["2.pt"]

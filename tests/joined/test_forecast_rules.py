@@ -16,8 +16,6 @@ from stretto.joined.forecast.profile import GradientProfile, Pause, ScriptProfil
 from stretto.joined.forecast.text import list_caveats, make_table
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.status import Report
-from stretto.joined.protocol.sync import choosing
-from stretto.joined.protocol.sync.step_costs import StepCosts
 
 SLOW = AssumedLink("slow", 12.5e6, 0.02)
 GIGABIT = AssumedLink("gigabit", 125e6, 0.002)
@@ -47,7 +45,7 @@ def profile(millions=1, seconds=8.0, repeated=0.0, spread=0.0, all_reduces=1, ha
         first_step=0,
         step_seconds=seconds,
         is_warm=True,
-        gradients=GradientProfile(sizes=sizes, all_reduces=all_reduces, encoding=0.0, decoding=0.0, hidden=0.0),
+        gradients=GradientProfile(sizes=sizes, all_reduces=all_reduces),
     )
 
 
@@ -93,14 +91,14 @@ def test_the_slowest_of_four_machines_sets_the_pace(given, speedup):
 
 
 def test_larger_gradients_are_rounded_and_then_give_way_to_local_steps():
-    rows = [estimate(profile(millions), 2, SLOW) for millions in (1, 20, 100)]
+    rows = [estimate(profile(millions), 2, SLOW) for millions in (4, 20, 100)]
     assert estimate(profile(), 2, GIGABIT).model == "same"
     assert [(row.bits, row.model) for row in rows] == [(8, "rounded"), (4, "rounded"), (None, "differs")]
     assert rows[1].traffic == 1600 * 2 * 10e6
 
 
 def test_a_short_training_keeps_its_all_reduce():
-    scripts = [profile(16, seconds=2.0, steps=steps, options={"divide": "steps"}) for steps in (8, 64, 6400)]
+    scripts = [profile(16, seconds=2.0, steps=steps, options={"divide": "steps"}) for steps in (8, 40, 6400)]
     assert [estimate(script, 2, SLOW).bits for script in scripts] == [32, 4, None]
 
 
@@ -111,9 +109,7 @@ def test_the_advice_names_an_all_reduce_that_gains_where_the_default_trains_anot
     assert recommend(script, rows, SLOW).options == ("--strategy", "allreduce(codec=scaled_int4)")
 
 
-def test_a_forecast_follows_the_rules_of_a_run(monkeypatch):
-    monkeypatch.setitem(choosing._TOLERATED, 4, 5.0)
-    assert estimate(profile(60), 2, SLOW).bits == 4
+def test_many_all_reduces_in_a_step_get_8_bits():
     assert estimate(profile(5, all_reduces=4), 2, SLOW).bits == 8
 
 
@@ -158,7 +154,7 @@ def test_slices_that_take_as_long_as_their_batch_leave_the_work_to_one_machine()
     assert estimate(replace(profile(**SLICED), slices=SliceProfile({1 / 2: 8.0})), 2, GIGABIT).trains_alone
 
 
-@pytest.mark.parametrize(("steps", "turns_after"), [(1600, None), (16_000, 75)])
+@pytest.mark.parametrize(("steps", "turns_after"), [(1600, None), (16_000, 2000)])
 def test_a_script_that_fails_on_slices_trains_on_one_machine_until_it_takes_turns(steps, turns_after):
     script = replace(profile(**SLICED | {"steps": steps}, turn_obstacle=""), slices=SliceProfile(failed=1 / 2))
     assert {(row.trains_alone, row.turns_after) for row in rows_of(script)} == {(not turns_after, turns_after)}
@@ -176,12 +172,12 @@ def test_the_advice_saves_the_restart_of_a_script_that_must_divide_its_epochs():
         ({"steps": 2000}, None, 1),
         ({"steps": 2000, "options": {"divide": "turns"}}, 0, 4),
         ({"steps": 2100, "seconds": 0.3}, None, 1),
-        ({"steps": 3000}, 300, 1 / (0.1 + 0.9 / 4)),
-        ({"options": {"last_step": 600}}, 300, 1 / (0.5 + 0.5 / 4)),
-        ({}, 300, 4),
-        ({"has_loader": False}, 300, 4),
+        ({"steps": 20_000}, 2000, 1 / (0.1 + 0.9 / 4)),
+        ({"options": {"last_step": 4000}}, 2000, 1 / (0.5 + 0.5 / 4)),
+        ({}, 2000, 4),
+        ({"has_loader": False}, 2000, 4),
         ({"micro_batches": 4, "seconds": 8.0}, None, 4),
-        ({"micro_batches": 2, "steps": 3000}, 300, 1 / (0.1 / 2 + 0.9 / 4)),
+        ({"micro_batches": 2, "steps": 20_000}, 2000, 1 / (0.1 / 2 + 0.9 / 4)),
         ({"micro_batches": 2, "options": {"divide": "steps"}}, None, 2),
     ],
     ids=str,
@@ -193,9 +189,9 @@ def test_turns_count_from_the_step_in_which_a_run_begins_them(given, turns_after
 
 
 def test_turns_all_reduce_once_in_a_cycle_and_make_local_steps_on_a_slow_link():
-    script = profile(10, **WHOLE)
+    script = profile(16, **WHOLE)
     assert [estimate(script, 2, link).bits for link in (GIGABIT, SLOW)] == [4, None]
-    assert estimate(script, 2, GIGABIT).traffic == pytest.approx(400 * 2 * 5e6, rel=0.01)
+    assert estimate(script, 2, GIGABIT).traffic == pytest.approx(400 * 2 * 8e6, rel=0.01)
     assert "--divide turns --strategy allreduce avoids" in "".join(list_caveats(script, rows_of(script, SLOW)))
     assert estimate(profile(10, **WHOLE, options={"divide": "turns", "strategy": "allreduce"}), 2, SLOW).bits == 32
 
@@ -233,17 +229,16 @@ def test_one_machine_trains_where_sharing_is_slower():
 
 @pytest.mark.parametrize(
     "options",
-    [{"divide": "steps"}, {"divide": "epochs"}, {"divide": "steps", "strategy": "allreduce"}, {"last_step": 5}],
+    [{"divide": "steps"}, {"divide": "epochs"}, {"divide": "steps", "strategy": "allreduce"}],
     ids=str,
 )
-def test_a_named_choice_or_a_loss_of_seconds_keeps_all_machines(options):
+def test_a_named_choice_keeps_all_machines(options):
     assert not estimate(profile(**QUICK, options=options), 2, GIGABIT).trains_alone
 
 
-def test_local_steps_need_the_consent_of_the_costs_of_a_run(monkeypatch):
-    assert estimate(profile(200), 2, SLOW).has_local_steps
-    monkeypatch.setattr(StepCosts, "allows_local_steps", False)
-    assert estimate(profile(200), 2, SLOW).trains_alone and estimate(profile(60), 2, SLOW).bits == 4
+def test_local_steps_need_fastest():
+    assert estimate(profile(200, options={"fastest": True}), 2, SLOW).has_local_steps
+    assert estimate(profile(200, options={"fastest": False}), 2, SLOW).trains_alone
 
 
 @pytest.mark.parametrize("last_step", [None, 5000])

@@ -1,6 +1,5 @@
 """A sliced loop prints numbers of the right size, and "It matches" is said only of the script's own model."""
 
-import math
 import re
 import sys
 from dataclasses import replace
@@ -8,7 +7,7 @@ from dataclasses import replace
 import generated_loops
 import pytest
 import torch
-from support import forked
+from support import forked, scripted_policy
 from test_generated_trainings import SEEDS
 from test_joined_runs import join as join
 
@@ -18,16 +17,14 @@ pytestmark = [pytest.mark.network, pytest.mark.slow]
 @pytest.fixture
 def check(join, monkeypatch):
     """The run is the default one, but never leaves its slices for being slow."""
-    monkeypatch.delenv("_STRETTO_KEEP_MACHINES")
-    monkeypatch.setattr("stretto.joined.protocol.trade_offs._FEW_SECONDS", math.inf)
-    monkeypatch.setattr("stretto.joined.protocol.sync.choosing.prefers_apart", lambda *_: False)
+    scripted_policy.share_if_possible(monkeypatch)
 
     def run(seed=0, **changes):
         print(loop := replace(generated_loops.draw(seed), **changes))
         file = generated_loops.__file__
         words = [sys.executable, file, str(seed), "alone", *(f"{name}={x!r}" for name, x in changes.items())]
         assert forked.ForkedPopen(words).wait() == 0
-        ended = join(str(seed), "--divide=auto", file=file, **changes | {"machines": loop.machines})
+        ended = join(str(seed), chooses=True, file=file, **changes | {"machines": loop.machines})
         assert ended.code == 0
         alone, joined = (
             torch.load("alone.pt"),

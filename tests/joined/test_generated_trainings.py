@@ -3,7 +3,6 @@
 ``STRETTO_TEST_SEEDS=1000:1200`` draws other trainings. With ``--junit-xml``, each case records its outcome.
 """
 
-import math
 import os
 import re
 import shlex
@@ -14,7 +13,7 @@ from pathlib import Path
 import generated_scripts
 import pytest
 import torch
-from support import changing_link, forked
+from support import changing_link, forked, scripted_policy
 from test_joined_runs import join as join
 
 from stretto.joined.machine.gradients import GradientBuffer
@@ -32,12 +31,15 @@ class Comparison:
     """One training, alone and joined."""
 
     def __init__(self, join, seed, options, changes):
+        chooses = changes.pop("chooses", False)
         self.training = replace(generated_scripts.draw(seed), **changes)
         file = generated_scripts.__file__
         words = [sys.executable, file, str(seed), "alone", *(f"{name}={x!r}" for name, x in changes.items())]
         assert forked.ForkedPopen(words).wait() == 0
         self.alone = torch.load("alone.pt")
-        self.ended = join(str(seed), *options, file=file, **changes | {"machines": self.training.machines})
+        self.ended = join(
+            str(seed), *options, chooses=chooses, file=file, **changes | {"machines": self.training.machines}
+        )
         self.said = self.ended.said
         print(self.training)
 
@@ -92,14 +94,9 @@ def test_a_training_is_that_of_the_script_alone_or_says_what_differs(compare, se
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_training_that_one_machine_takes_over_is_that_of_the_script_alone(compare, seed, monkeypatch):
-    monkeypatch.delenv("_STRETTO_KEEP_MACHINES")
-    monkeypatch.setattr("stretto.joined.protocol.trade_offs._FEW_SECONDS", -math.inf)
-    monkeypatch.setattr("stretto.joined.protocol.divisions.machine_count._LEAST_STEPS_FOR_TIMING", 0)
-    monkeypatch.setattr("stretto.joined.protocol.divisions.step_times._NOISE_SECONDS", math.inf)
-    monkeypatch.setattr("stretto.joined.protocol.trade_offs._RESTART_SECONDS", math.inf)
-    monkeypatch.setattr("stretto.joined.protocol.sync.choosing.prefers_apart", lambda *_: seed % 2 == 0)
+    scripted_policy.follow(monkeypatch, lambda _: "alone")
     drawn = [generated_scripts.draw_sliced(seed), generated_scripts.draw_accumulating(seed), {"masks": False}][seed % 3]
-    both = compare("--divide=auto", seed=seed, **drawn | {"failure": "", "epochs": 5, "last_step": 24})
+    both = compare("--divide=auto", chooses=True, seed=seed, **drawn | {"failure": "", "epochs": 5, "last_step": 24})
     assert "trains alone" in both.said and "It matches" in both.said
     both.assert_equal()
 

@@ -13,15 +13,13 @@ from statistics import fmean
 import generated_scripts
 import pytest
 import torch
+from support import scripted_policy
 from test_generated_trainings import CLAIM, SEEDS
 from test_generated_trainings import compare as compare
 from test_joined_runs import join as join
 from test_turns import default as default
 from test_turns import linear_rate as linear_rate
 from test_turns import run as run
-
-from stretto.joined.protocol import trade_offs
-from stretto.joined.protocol.divisions.turn_choice import TurnChoice
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 
@@ -89,9 +87,8 @@ def test_fastest_changes_to_turns_and_back_and_trains_each_batch_once(compare, s
         changes["failure"] = "restart"
     has_no_slices = changes["batch"] == 1 or changes["order"] in ("stream", "no loader")
     if (rng.random() < 0.3 or has_no_slices) and changes["accumulate"] == 1:
-        monkeypatch.setattr(trade_offs, "prefers_one_machine", lambda *_: True)
+        scripted_policy.follow(monkeypatch, lambda step: "turns" if step >= 16 else "alone")
         changes |= {"waits_from": 20, "victim": 1, "epochs": 5, "last_step": 125 if changes["last_step"] > 0 else -1}
     elif rng.random() < 0.6:
-        monkeypatch.setattr(TurnChoice, "have_failed", lambda self, _: self._step >= 45)
-    monkeypatch.setattr("stretto.joined.protocol.divisions.step_times._NOISE_SECONDS", 1e3)
+        scripted_policy.follow(monkeypatch, lambda step: "turns" if 16 <= step < 45 else "steps")
     check(compare("--fastest", seed=seed, **changes))

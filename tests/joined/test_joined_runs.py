@@ -1,6 +1,7 @@
 """Whole runs of ``stretto join --local``. Machine processes and scripts are forked, so that they start quickly."""
 
 import os
+import re
 import signal
 import sys
 from dataclasses import dataclass
@@ -20,6 +21,7 @@ from stretto.monitoring import Run
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 SCRIPTS = str(Path(__file__).with_name("joined_scripts.py"))
 EXACT = "--strategy=local_sgd(4)"
+_DIVIDING = "--(fastest|share|resume|steps|lr-factor|data=own|divide(?!=auto)|strategy(?!=auto))"
 BOTH_STRATEGIES = pytest.mark.parametrize("strategy", [EXACT, "--strategy=auto"])
 
 
@@ -51,7 +53,10 @@ def join(monkeypatch, tmp_path, capfd):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     monkeypatch.chdir(tmp_path)
 
-    def run(script, *options, machines=2, file=None, shows_all=True, **arguments):
+    def run(script, *options, machines=2, file=None, shows_all=True, chooses=False, **arguments):
+        """A toy is faster on one machine. So unless the run ``chooses``, ``--share`` makes all machines train."""
+        if machines > 1 and not chooses and not any(re.match(_DIVIDING, option) for option in options):
+            options = (*options, "--share=" + ",".join("1" * machines))
         words = [sys.executable, file or SCRIPTS, script, "{machine}", *(f"{k}={v!r}" for k, v in arguments.items())]
         with pytest.raises(SystemExit) as ending:
             main(["join", f"--local={machines}", *["--all-output"] * shows_all, *options, "--", *words])

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from stretto.errors import Disagreement
-from stretto.hooks.messages.gradients import Gradients, Overlap, ScalerState
+from stretto.hooks.messages.gradients import Gradients, ScalerState
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Cause
 from stretto.hooks.shared.tiles import Tiles
@@ -18,14 +18,14 @@ from stretto.joined.protocol.status import Report, Status
 from stretto.joined.protocol.sync.link_monitor import LinkMonitor
 from stretto.joined.protocol.sync.reducer import GradientReducer, _needs_round
 
-OFFER = Gradients(global_step=0, tiles=(((Tiles(256, 512, 64),),),), fraction=0.5, norm=1.0, seconds=5.0)
-"""It has 32 MiB."""
+OFFER = Gradients(global_step=0, tiles=(((Tiles(256, 512, 128),),),), fraction=0.5, norm=1.0, seconds=20.0)
+"""It has 64 MiB."""
 EARLY = {"is_early": True, "norm": 0.0}
-SENT = {"overlap": Overlap(0.0, 0.0)}
+SENT = {"is_sent": True}
 
 
 class Machines:
-    """Their link carries 100 Mbit/s. ``bits``: those of each sum of gradients."""
+    """Their link carries 10 Mbit/s. ``bits``: those of each sum of gradients."""
 
     def __init__(self, strategy=None, is_in_memory=False):
         self.state = RunState(round=1)
@@ -37,10 +37,10 @@ class Machines:
         gradients = Mock(all_reduce=self._sum, is_in_memory=is_in_memory)
         options = Options(strategy=strategy)
         link = LinkMonitor(host, self._group, gradients, lambda: RunConfig(options=options, machines=2))
-        self._reducer = GradientReducer(host, self._group, gradients, lambda: options, link, Mock())
+        self._reducer = GradientReducer(self._group, gradients, lambda: options, link, Mock())
 
     def _sum(self, script, tiles, precision, machines, attach=None):
-        self._now += precision.count_bytes(*tiles[0][0]) / 12.5e6 * (machines > 1)
+        self._now += precision.count_bytes(*tiles[0][0]) / 1.25e6 * (machines > 1)
         if script is not None:
             self.bits.append(precision.bits)
         return Sum([0])
@@ -55,7 +55,6 @@ class Machines:
                 machine=machine,
                 state="stepping",
                 gradients=replace(usual, **own),
-                all_reduce_seconds=self._reducer.seconds,
             )
             for machine, own in enumerate(changes)
         ]

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from support import forked
+from support import forked, scripted_policy
 from test_joined_runs import join as join
 from test_parked_weights import large_model as large_model
 from torch import nn
@@ -20,8 +20,7 @@ from torch.utils.data import DataLoader
 
 from stretto.joined.machine.disk import ThisDisk
 from stretto.joined.machine.spare_copies import SpareCopies
-from stretto.joined.protocol import trade_offs
-from stretto.joined.protocol.divisions.machine_count import MachineCount
+from stretto.joined.protocol.divisions.deciding import RoundDecider
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 ALONE = "machine 0 trains alone"
@@ -137,10 +136,9 @@ def train(loop, machine, *, is_random=False, fault="", saves=False, awaits_spare
 @pytest.fixture(autouse=True)
 def choose(monkeypatch):
     """Return a function that says from which step on one machine is faster, and from which one on sharing is."""
-    plan = {"alone": 0, "shared": STEPS, "step": 0}
+    plan = {"alone": 0, "shared": STEPS + 1}
 
-    def review(self, state, original=MachineCount.review):
-        plan["step"] = self._step
+    def review(self, state, original=RoundDecider.review):
         if state.use.calls:
             Path("called" if state.use.trainer is not None else "admitted").touch()
         return original(self, state)
@@ -150,30 +148,17 @@ def choose(monkeypatch):
         if self.latest is not None:
             Path("copied").touch()
 
-    monkeypatch.delenv("_STRETTO_KEEP_MACHINES")
-    monkeypatch.setattr(MachineCount, "review", review)
+    monkeypatch.setattr(RoundDecider, "review", review)
     monkeypatch.setattr(SpareCopies, "_fetch", fetch)
-    monkeypatch.setattr(trade_offs, "is_worth_timing", lambda *_: True)
-    monkeypatch.setattr(trade_offs, "is_clear_gain", lambda *_: False)
-    monkeypatch.setattr("stretto.joined.protocol.divisions.step_times.is_clear_gain", lambda *_: False)
-    monkeypatch.setattr(trade_offs, "prefers_one_machine", lambda *_: plan["alone"] <= plan["step"] < plan["shared"])
-    monkeypatch.setattr(trade_offs, "is_worth_calling_spares", lambda *_: STEPS > plan["step"] >= plan["shared"])
-    monkeypatch.setattr("stretto.joined.protocol.divisions.machine_count._PAUSE_SECONDS", 0.0)
-    monkeypatch.setattr("stretto.joined.protocol.sync.all_reduce._MAX_STEPS_ALONE", 9)
-    monkeypatch.setattr("stretto.joined.protocol.sync.all_reduce._DELAYS_ALONE", 0)
+    scripted_policy.follow(monkeypatch, lambda step: "alone" if plan["alone"] <= step < plan["shared"] else "steps")
     return plan.update
-
-
-@pytest.fixture
-def slow_link(monkeypatch):
-    monkeypatch.setattr("stretto.joined.protocol.sync.choosing.prefers_apart", lambda *_: True)
 
 
 def compare(join, loop, *options, result=0, machines=2, **arguments):
     """A script with batch norm and dropout must get its own bits and losses. Any other may differ by float error."""
     words = [sys.executable, __file__, loop, "alone", *(f"{name}={value!r}" for name, value in arguments.items())]
     assert forked.ForkedPopen(words).wait() == 0
-    ended = join(loop, *options, machines=machines, file=__file__, shows_all=False, **arguments)
+    ended = join(loop, *options, machines=machines, chooses=True, file=__file__, shows_all=False, **arguments)
     assert ended.code == 0 and f"after {STEPS} steps" in ended.said and "It matches" in ended.said
     if arguments.get("is_random"):
         torch.testing.assert_close(ended.saved(result), ended.saved("alone"), rtol=0, atol=0)
@@ -188,15 +173,15 @@ def test_a_choice_before_the_first_slice_keeps_the_scripts_bits_and_losses(join,
 
 
 @pytest.mark.parametrize("accumulate", [1, 2])
-def test_on_a_slow_link_no_gradient_travels_before_the_choice(join, slow_link, large_model, monkeypatch, accumulate):
+def test_no_gradient_travels_before_the_choice(join, large_model, monkeypatch, accumulate):
     monkeypatch.delattr("stretto.joined.protocol.sync.reducer.GradientReducer._reduce")
     monkeypatch.delattr("stretto.joined.machine.model.Model.exchange")
     assert ALONE in compare(join, "plain", is_random=True, accumulate=accumulate, machines=3).said
 
 
 @pytest.mark.parametrize(("accumulate", "noise"), [(1, 0.0), (2, 1e-9)])
-def test_machines_that_have_begun_apart_can_share_their_steps(join, slow_link, choose, accumulate, noise):
-    choose(alone=STEPS)
+def test_machines_that_have_begun_apart_can_share_their_steps(join, choose, accumulate, noise):
+    choose(alone=STEPS + 1)
     ended = compare(join, "plain", accumulate=accumulate, noise=noise)
     assert ended.has_one_model() and ALONE not in ended.said and "2 machines" in ended.said
 
@@ -220,7 +205,7 @@ def test_a_spare_has_the_trainers_files_and_none_of_their_earlier_versions(join,
 
 
 def test_an_error_of_the_script_is_tried_on_only_one_spare(join):
-    ended = join("plain", machines=3, file=__file__, fault="bug")
+    ended = join("plain", machines=3, chooses=True, file=__file__, fault="bug")
     assert ended.code == 1 and ended.said.count("continues from the last copy") == 1
 
 

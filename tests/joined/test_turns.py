@@ -16,14 +16,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from support import scripted_policy
 from test_joined_runs import join as join
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from stretto.hooks.frameworks.foreign_optimizers import _StandIn
 from stretto.hooks.script.optimizers.larger_batches import scale_settings
-from stretto.joined.protocol import trade_offs
-from stretto.joined.protocol.divisions.turn_choice import TurnChoice
 
 pytestmark = pytest.mark.network
 slow = pytest.mark.slow
@@ -249,7 +248,7 @@ def linear_rate(monkeypatch):
     scale = "stretto.hooks.script.optimizers.learning_rates.scale_settings"
     monkeypatch.setattr(scale, lambda _, group, batches: {"lr": group["lr"] * batches})
     monkeypatch.setattr("stretto.hooks.script.rank.warm_up", lambda batches, _: batches)
-    monkeypatch.setattr("stretto.joined.protocol.divisions.turn_choice.NOISE_SECONDS", 1e3)
+    monkeypatch.setattr("stretto.joined.protocol.divisions.dealing.NOISE_SECONDS", 1e3)
 
 
 @pytest.fixture
@@ -393,15 +392,7 @@ def test_an_optimizer_of_keras_is_refused_since_its_closure_would_update_in_each
 @pytest.fixture
 def default(monkeypatch):
     """Turns pay from step 16 on, and shared steps beat one machine."""
-    monkeypatch.delenv("_STRETTO_KEEP_MACHINES")
-    monkeypatch.setattr(trade_offs, "_SHORT_TRAINING", 16)
-    monkeypatch.setattr(trade_offs, "prefers_one_machine", lambda *_: False)
-    for name in ("is_worth_timing", "prefers_turns", "is_worth_calling_spares"):
-        monkeypatch.setattr(trade_offs, name, lambda *_: True)
-    monkeypatch.setattr(TurnChoice, "have_failed", lambda *_: False)
-    monkeypatch.setattr("stretto.joined.protocol.divisions.step_times._NOISE_SECONDS", 1e3)  # The leader trains.
-    monkeypatch.setattr("stretto.joined.protocol.sync.all_reduce._MAX_STEPS_ALONE", 9)
-    monkeypatch.setattr("stretto.joined.protocol.sync.all_reduce._DELAYS_ALONE", 0)
+    scripted_policy.follow(monkeypatch, lambda step: "turns" if step >= 16 else "steps")
 
 
 @slow
@@ -421,7 +412,7 @@ def test_steps_that_cannot_be_shared_begin_on_one_machine_and_go_on_with_turns(r
 )
 def test_shared_steps_change_to_turns_and_back_without_a_restart(run, default, monkeypatch, loop, arguments):
     steps = STEPS // arguments.get("accumulate", 1)
-    monkeypatch.setattr(TurnChoice, "have_failed", lambda self, _: self._step >= steps // 2)
+    scripted_policy.follow(monkeypatch, lambda step: "turns" if 16 <= step < steps // 2 else "steps")
     assert_each_sample_once(ended := run(loop, "--fastest", has_norm=False, **arguments), steps=steps)
     assert ended.said.index("the machines take turns") < ended.said.index("stop taking turns")
 

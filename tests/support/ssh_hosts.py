@@ -18,8 +18,6 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final, Self
 
-from stretto.joined.launch import KEEP_MACHINES_VARIABLE
-
 _PATH: Final = f"{os.environ['PATH']}:/usr/sbin"
 _PROGRAMS: Final = ("ip", "nft", "unshare", "ssh", "sshd", "ssh-keygen", "rsync")
 _FIREWALL: Final = (
@@ -175,7 +173,6 @@ class SshHosts:
         """Starts a command in the working folder of a host. Its output is appended to a file."""
         enter = ["ip", "netns", "exec", self._prefix + name, "unshare", "--uts", "sh", "-c"]
         environ = {"HOME": str(self.folder / name), "PATH": _PATH, "LANG": "C.UTF-8", "OMP_NUM_THREADS": "1"}
-        environ[KEEP_MACHINES_VARIABLE] = os.environ.get(KEEP_MACHINES_VARIABLE, "")
         with output.open("ab") as file:
             process = subprocess.Popen(
                 [*enter, 'echo "$0" >/proc/sys/kernel/hostname && exec "$@"', name, *command],

@@ -212,7 +212,8 @@ class RankData:
             recipe=self._whole_recipe,
             keeps_orders=self.keeps_orders,
             read_ahead=self.slices.read_ahead,
-            slice_saving=self.slices.verdict.saving,
+            has_batch_norm=self.slices.verdict.least_samples > 1,
+            pass_seconds=self.slices.verdict.pass_seconds,
         )
 
     @property

@@ -36,7 +36,7 @@ class LossVerdict(NamedTuple):
         least_samples: those that batch norm needs in a slice.
         fills: by source, what fills a slice, given its size and that of its batch. None if slices stay short.
         whole_steps: those that the next tests need whole.
-        saving: the seconds that half a batch takes less than a whole one; None if that was not timed.
+        pass_seconds: with a whole batch and with half of it, if those were timed.
     """
 
     may_cut: bool = True
@@ -45,7 +45,7 @@ class LossVerdict(NamedTuple):
     least_samples: int = 1
     fills: Mapping[Any, Callable[[int, int, Any], Any]] | None = None
     whole_steps: frozenset[int] = frozenset()
-    saving: float | None = None
+    pass_seconds: tuple[float, ...] = ()
 
 
 class _Place(NamedTuple):

@@ -120,16 +120,15 @@ class GradientComparison:
                 return
         raise RepeatError("its gradients were zero or not finite")
 
-    def time_slice(self, trial: TrialSlices, layout: Layout, *, follows_sizes: bool) -> float:
-        """Return the seconds that the first slice takes less than its batch. Call it after :meth:`compare`."""
+    def time_slice(self, trial: TrialSlices, layout: Layout, *, follows_sizes: bool) -> tuple[float, ...]:
+        """Return the seconds of the batch and of its first slice. Call it after :meth:`compare`."""
         size = sum(own for own, _ in trial.slices)
         own, short = trial.slices[0]
         passes = [(trial.whole, None), (fill_up(layout, own, size, short), Fill(own, size))]
-        whole, sliced = (
+        return tuple(
             min(self._time_pass(batch, fill, follows_sizes=follows_sizes) for _ in range(_TIMED_PASSES))
             for batch, fill in passes
         )
-        return max(0.0, whole - sliced)
 
     def _time_pass(self, batch: Any, fill: Fill | None, *, follows_sizes: bool) -> float:
         try:

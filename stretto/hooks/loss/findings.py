@@ -18,7 +18,7 @@ class Findings:
         ignores_padding: whether slices with less padding than their batch have passed one.
         older_tensors: those from before their step on which the losses of the present test depend.
         is_complete: whether the first test has ended.
-        savings: for a model with batch norm, the seconds that half a batch takes less, by the ordinal of the pass.
+        pass_seconds: with a whole batch and with half of it, by the ordinal of the pass.
         has_samples: whether a loss was seen to depend on the samples.
         new_data, divisors: see :class:`~.trace.Trace`.
     """
@@ -29,7 +29,7 @@ class Findings:
         self.is_complete = False
         self.has_samples = False
         self.has_batch_norm = False
-        self.savings: dict[int, float] = {}
+        self.pass_seconds: dict[int, tuple[float, ...]] = {}
         self.has_python_data = False
         self.has_python_data_in_loop = False
         self.fill_obstacle = ""

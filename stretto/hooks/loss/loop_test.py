@@ -244,9 +244,8 @@ class LoopTest:
                 continue
             for reference, twin in learned.items() if layout is not None else ():
                 reference.adopt(twin)
-            is_timing_due = findings.has_batch_norm and not self._allows_short and ordinal not in findings.savings
-            if is_timing_due and layout is not None:
-                findings.savings[ordinal] = comparison.time_slice(trial, layout, follows_sizes=follows_sizes)
+            if layout is not None and not self._allows_short and ordinal not in findings.pass_seconds:
+                findings.pass_seconds[ordinal] = comparison.time_slice(trial, layout, follows_sizes=follows_sizes)
             return
 
     def _weigh(

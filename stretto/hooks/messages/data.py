@@ -91,8 +91,8 @@ class DataState(Message):
         division: the division by which the script trains.
         read_ahead: the steps whose slices a loader cuts in advance.
         keeps_orders: whether its loaders shuffle with the script's own generator.
-        slice_saving: if slices would change its batch norm, the seconds that half a batch takes less than a whole one.
-            None if that was not timed.
+        has_batch_norm: whether the test of its loss has found one.
+        pass_seconds: of a forward and backward pass with a whole batch, and with half of it, if those were timed.
     """
 
     fingerprints: dict[str, str] = field(default_factory=dict)
@@ -112,7 +112,8 @@ class DataState(Message):
     recipe: Recipe = field(default_factory=Recipe)
     read_ahead: int = 0
     keeps_orders: bool = False
-    slice_saving: float | None = None
+    has_batch_norm: bool = False
+    pass_seconds: tuple[float, ...] = ()
 
     @property
     def slices_unknown_loss(self) -> bool:

@@ -22,14 +22,6 @@ class ScalerState(Message):
 
 
 @dataclass(frozen=True)
-class Overlap(Message):
-    """The seconds of an all-reduce that a backward pass has hidden at most, and those that the rank has waited."""
-
-    hidden: float
-    waited: float
-
-
-@dataclass(frozen=True)
 class Grant(Message):
     """The permission to write the next gradients unasked (``script/link/grants.py``). It names the last sum."""
 
@@ -66,9 +58,8 @@ class Gradients(Message):
             the slice. None stands for one that does. The machines must agree on both.
         is_early: whether the last backward pass has only begun. The rank writes each bucket once it is finished, reads
             nothing, and makes another offer afterward.
-        overlap: in that second offer, if its gradients are still those that it has written.
+        is_sent: in that second offer, whether its gradients are still those that it has written.
         grant: with which it has already written these gradients.
-        copy_seconds: how long it has then waited for that, and for reading the last sum.
     """
 
     rank: int = 0
@@ -102,9 +93,8 @@ class Gradients(Message):
     rates: tuple[float, ...] = ()
     factors: tuple[float | None, ...] = ()
     is_early: bool = False
-    overlap: Overlap | None = None
+    is_sent: bool = False
     grant: Grant | None = None
-    copy_seconds: float = 0.0
 
 
 @dataclass(frozen=True)

@@ -29,6 +29,7 @@ class Cause(Message, Enum):
     GPU_COUNTS = auto()
 
     # Why the machines make local steps
+    UNTIMED_BATCH_NORM = auto()
     SLOW_LINK = auto()
     HIDDEN_GRADIENTS = auto()
     UNEQUAL_PARAMETERS = auto()

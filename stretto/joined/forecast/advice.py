@@ -13,7 +13,7 @@ from stretto.hooks.settings import ALLREDUCE_BY_BITS
 from stretto.joined.forecast.assumed_run import AssumedLink
 from stretto.joined.forecast.estimates import RunEstimate, estimate
 from stretto.joined.forecast.profile import ScriptProfile
-from stretto.joined.protocol import trade_offs
+from stretto.joined.protocol.policy.candidates import may_divide_epochs
 
 _WORTH_RENTING: Final = 1.3
 _EFFICIENT: Final = 0.6
@@ -92,7 +92,7 @@ def _find_remedy(profile: ScriptProfile, row: RunEstimate, link: AssumedLink) ->
     if profile.options.keeps_training and (best := _find_best([estimate(fastest, row.machines, link)])):
         speedup = _describe_speedup(best)
         sentences.append(f"With --fastest, {row.machines} machines would be {speedup}, but train another model.")
-    elif profile.can_take_turns or trade_offs.may_divide_epochs(profile.last.data, row.machines):
+    elif profile.can_take_turns or may_divide_epochs(profile.last.data, row.machines):
         option = "turns" if profile.can_take_turns else "epochs"
         if named := _find_best([estimate(profile.divided_by(option), row.machines, link)]):
             speedup = _describe_speedup(named)

@@ -1,23 +1,25 @@
-"""Computes the times that a run would measure, and lets the protocol choose by them. It has no rules of its own."""
+"""Computes the times that a run would measure, and lets the policy choose by them. It has no rules of its own."""
 
 from __future__ import annotations
 
-import dataclasses
 import math
-from collections.abc import Sequence
-from statistics import NormalDist, fmean
+from statistics import NormalDist
 from typing import Final, NamedTuple
 
-from stretto.hooks.shared.tiles import BUCKETS, EXACT
+from msgspec.structs import replace
+
 from stretto.joined.forecast.profile import GradientProfile, ScriptProfile
-from stretto.joined.protocol import trade_offs
-from stretto.joined.protocol.events import KEPT_TIMINGS
 from stretto.joined.protocol.layout import count_weights
-from stretto.joined.protocol.run_state import MIN_INTERVAL
-from stretto.joined.protocol.sharing import Timing
-from stretto.joined.protocol.sync import cadence, choosing
-from stretto.joined.protocol.sync.choosing import LEAST_BITS, LOCAL_STEPS, AllReduceCosts
-from stretto.joined.protocol.sync.step_costs import COPY_SECONDS, StepCosts
+from stretto.joined.protocol.policy import candidates, choice, constants, costs
+from stretto.joined.protocol.policy.values import (
+    Candidate,
+    DivisionDecision,
+    Measurements,
+    Permissions,
+    UpdateWork,
+    Way,
+)
+from stretto.joined.protocol.sync import cadence
 
 NOTHING: Final = "nothing"
 """Stands for the division if each machine makes all steps on batches of its own."""
@@ -33,6 +35,8 @@ _USUAL_LENGTH: Final = 2000
 # The probe of the link and the first round, in seconds and in delays
 _START_SECONDS: Final = 2.0
 _START_DELAYS: Final = 100
+_GROWTH: Final = 1.05
+"""The policy is asked again whenever the run has grown by this factor."""
 
 
 class AssumedLink(NamedTuple):
@@ -44,18 +48,21 @@ class AssumedLink(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """The time and the traffic of a training's steps.
+    """What the steps of a run take, with the ``way`` and the exchange that it ends with.
 
     Attributes:
-        step: the seconds of one, once the choices have settled.
         nbytes: the size of all that the machines sum.
+        since: the step after which it has that way.
+        otherwise: the seconds of a step in the best other way that keeps the model; 0 if there is none.
     """
 
     bits: int | None
     interval: int
-    step: float
     seconds: float
     nbytes: float
+    way: Way = "steps"
+    since: int = 0
+    otherwise: float = 0.0
 
 
 class AssumedRun:
@@ -68,7 +75,6 @@ class AssumedRun:
         # Each machine sends each part of a sum to its owner, and its own part to all others.
         self._rate = min(_MAX_RATE, _PAYLOAD * link.rate) * machines / (2 * (machines - 1))
         self.division = profile.division_on(machines)
-        self._round_delays = cadence.delays_of_round(link.delay)
 
     def name_division(self) -> str:
         if not self.division.has_shards:
@@ -124,145 +130,101 @@ class AssumedRun:
 
     def train(self) -> Outcome:
         profile = self._profile
-        gradients = self._find_gradients()
-        outcome = self._make_local_steps(profile.steps) if gradients is None else self._share_steps(gradients)
+        if not self.division.allows_all_reduce or profile.gradients is None or profile.last.hides_gradients:
+            outcome = self._make_local_steps(self._compute_step(is_synchronous=False), 1 / self._shortening)
+        else:
+            outcome = self._follow_policy(self._measure(profile.gradients))
         start = _START_SECONDS + _START_DELAYS * self._delay if profile.steps_left else 0.0
         pauses = profile.steps * (profile.pause_per_step - self._spared_per_step)
         return outcome._replace(seconds=outcome.seconds + start + pauses)
 
-    def prefers_one_machine(self, shared: Outcome) -> bool:
-        """A run asks that of its predicted step, and later of the measured one."""
-        if not self._profile.is_default or (gradients := self._find_gradients()) is None:
-            return False
-        costs = self._find_costs(gradients)
-        return trade_offs.prefers_one_machine(costs.alone, max(costs.shared, shared.step), costs.steps_left)
-
-    def _find_costs(self, gradients: GradientProfile) -> StepCosts:
+    def _measure(self, gradients: GradientProfile) -> Measurements:
         profile = self._profile
-        return StepCosts(
+        data = profile.last.data
+        batches = data.recipe.micro_batches
+        # A plain loop with too few micro-batches for these machines all-reduces the slices of each.
+        is_sliced_loop = self.division.shrinks_batches and not data.recipe.framework
+        all_reduces = gradients.all_reduces * (batches if is_sliced_loop else 1)
+        work: dict[Way, UpdateWork] = {}
+        if not (self.division.has_only_turns or self.fails_on_slices):
+            computing = self._compute_step(is_synchronous=True)
+            work["steps"] = costs.describe_work(computing, batches / self._machines, all_reduces)
+        if profile.can_take_turns:
+            whole = costs.describe_work(profile.time_step(1.0), batches, gradients.all_reduces)
+            work["turns"] = costs.spread_over_cycle(whole, self._machines, profile.steps_per_epoch)
+        orthogonalizes = gradients.orthogonalizes and profile.options.gradient_bits is None
+        least = candidates.least_bits(all_reduces, orthogonalizes=orthogonalizes)
+        return Measurements(
             alone=profile.step_seconds + self._spared_per_step,
-            computing=self._compute_step(is_synchronous=True),
-            all_reduce={bits: self._time_all_reduce(gradients, bits) for bits in gradients.sizes},
-            all_reduces=gradients.all_reduces,
-            weights=count_weights(profile.slots),
-            delay=self._delay,
-            steps_made=(profile.steps_left or _USUAL_LENGTH) // 2,
-            steps_left=profile.steps_left or trade_offs.LONG_TRAINING,
-            keeps_all_reduce=profile.options.keeps_training
-            or trade_offs.may_divide_epochs(profile.last.data, self._machines),
+            work=work,
+            sizes=candidates.limit_sizes(gradients.sizes, least),
+            rate=self._rate,
+            latency=self._delay,
+            steps_left=profile.steps,
+            slices_batch_norm=data.has_batch_norm and self.division.shrinks_batches,
+            is_slice_timed=bool(data.pass_seconds),
+            suits_epochs=candidates.may_divide_epochs(data, self._machines),
         )
 
-    def _find_gradients(self) -> GradientProfile | None:
-        """Return None if the machines cannot all-reduce them."""
-        gradients = self._profile.gradients
-        if not self.division.allows_all_reduce or gradients is None or self._profile.last.hides_gradients:
-            return None
-        return dataclasses.replace(gradients, all_reduces=self._count_all_reduces(gradients))
-
-    def _count_all_reduces(self, gradients: GradientProfile) -> int:
-        """A plain loop with too few micro-batches for these machines all-reduces the slices of each."""
-        recipe = self._profile.last.data.recipe
-        is_sliced_loop = self.division.shrinks_batches and not recipe.framework
-        return gradients.all_reduces * (recipe.micro_batches if is_sliced_loop else 1)
-
-    def _share_steps(self, gradients: GradientProfile) -> Outcome:
-        # A run times some all-reduces before it changes to local steps. They slow a short training noticeably.
+    def _follow_policy(self, measured: Measurements) -> Outcome:
+        """Add up the phases of a run. If its length is unknown, only the last one counts."""
         profile = self._profile
-        computing = self._compute_step(is_synchronous=True) / gradients.all_reduces
-        bits = profile.options.gradient_bits
-        trials: list[int] = []
-        if bits is None:
-            *trials, bits = self._choose_bits(gradients, computing)
-        else:
-            gradients = dataclasses.replace(gradients, orthogonalizes=False)
-        if bits != LOCAL_STEPS:
-            return self._all_reduce(gradients, computing, [bits], profile.steps)
-        steps = min(profile.steps_left, len(trials) // gradients.all_reduces)
-        if not steps:
-            return self._make_local_steps(profile.steps)
-        tried = self._all_reduce(gradients, computing, trials, steps)
-        if steps == profile.steps:
-            return tried
-        local = self._make_local_steps(profile.steps - steps)
-        return local._replace(seconds=tried.seconds + local.seconds, nbytes=tried.nbytes + local.nbytes)
+        recipe = profile.last.data.recipe
+        way = None if profile.is_default else next(iter(measured.work), None)
+        may_change_model = not profile.options.keeps_training
+        allowed = Permissions(way=way, bits=profile.options.gradient_bits, may_change_model=may_change_model)
+        decision = DivisionDecision(candidate=Candidate(way or "alone"))
+        step = profile.first_step
+        end = step + (profile.steps_left or constants.LONG_RUN)
+        since = 0
+        seconds = nbytes = 0.0
+        while step < end:
+            in_epoch = candidates.count_steps_in_epoch(profile.first.data) + profile.first_step - step
+            # A run does not get the forecast's --steps.
+            left = candidates.expect_steps_left(step, recipe.last_step or recipe.steps, in_epoch)
+            before = decision.candidate.way
+            has_spares = before == "alone" and step > profile.first_step
+            now = replace(measured, step=step, steps_left=left, has_spares=has_spares)
+            decision = choice.choose(now, allowed, DivisionDecision(candidate=decision.candidate))  # (no jam passes)
+            since = since if decision.candidate.way == before else step
+            outcome = self._keep(measured, decision)._replace(way=decision.candidate.way, since=since)
+            stops = (end, constants.SHORT_RUN, math.ceil(_GROWTH * (step + 1)))
+            steps = min(stop for stop in stops if stop > step) - step
+            seconds += outcome.seconds * steps / profile.steps
+            nbytes += outcome.nbytes * steps / profile.steps
+            step += steps
+        return outcome._replace(seconds=seconds, nbytes=nbytes) if profile.steps_left else outcome
 
-    def _all_reduce(self, gradients: GradientProfile, computing: float, chosen: Sequence[int], steps: int) -> Outcome:
-        """Return the outcome of steps that use the ``chosen`` bits in equal parts."""
-        used = [max(bits, gradients.least_bits) for bits in chosen]
-        step = gradients.all_reduces * (computing + fmean(self._time_all_reduce(gradients, bits) for bits in used))
-        step += self._round_delays / MIN_INTERVAL
-        nbytes = gradients.all_reduces * fmean(gradients.allowed_sizes[bits] for bits in used)
-        return Outcome(used[-1], 1, step, steps * step, steps * nbytes)
+    def _keep(self, measured: Measurements, decision: DivisionDecision) -> Outcome:
+        """Return the outcome of all steps with this decision."""
+        steps = self._profile.steps
+        chosen = decision.candidate
+        if chosen.way == "alone":
+            return Outcome(None, 1, steps * decision.seconds, 0.0, otherwise=decision.otherwise)
+        work = measured.work[chosen.way]
+        if chosen.has_local_steps:
+            return self._make_local_steps(work.computing, work.per_step, has_turns=chosen.way == "turns")
+        bits = max(chosen.bits, min(measured.sizes))
+        all_reduces = steps * work.per_step * work.all_reduces
+        return Outcome(bits, 1, steps * decision.seconds, all_reduces * measured.sizes[bits])
 
-    def _choose_bits(self, gradients: GradientProfile, computing: float) -> list[int]:
-        """Return the bits of each all-reduce until the choice settles. The last item holds for all later steps."""
-        sizes = gradients.allowed_sizes
-        costs = AllReduceCosts.on_link(sizes, self._rate, self._delay)
-        step, allows_local_steps = self._judge_update(gradients)
-        left = step.all_reduces * step.steps_left
-        least = LOCAL_STEPS if allows_local_steps else LEAST_BITS
-        if least == LOCAL_STEPS and self._skips_all_reduce(step, costs):
-            return [LOCAL_STEPS]
-        bits = choosing.limit_to_worthwhile(EXACT, choosing.choose_first(costs), costs, left)
-        chosen = [bits]
-        count = 0
-        while bits != LOCAL_STEPS and count < KEPT_TIMINGS:
-            count += 1
-            timing = Timing(self._time_all_reduce(gradients, bits), {0: computing}, self._hide(gradients))
-            reviewed = max(least, choosing.review([timing] * count, bits, sizes, self._delay))
-            if reviewed < bits:
-                reviewed = choosing.limit_to_worthwhile(bits, reviewed, costs, left)
-            if reviewed != bits and reviewed in chosen:
-                return [*chosen, reviewed]
-            if reviewed != bits:
-                bits = reviewed
-                count = 0
-            chosen.append(bits)
-        return chosen
-
-    def _judge_update(self, gradients: GradientProfile) -> tuple[StepCosts, bool]:
-        """Return the costs of an update, and whether a slow link may lead to local steps."""
-        costs = self._find_costs(gradients)
-        return costs, costs.allows_local_steps or not self._profile.is_default
-
-    def _skips_all_reduce(self, step: StepCosts, link: AllReduceCosts) -> bool:
-        """Return whether local steps begin without a trial of the all-reduce."""
-        begins_apart = self._profile.is_default and choosing.prefers_apart(step.all_reduce, step.alone)
-        if begins_apart and step.needs_local_steps:
-            return True
-        is_worth_it = trade_offs.is_worth_another_model(link.seconds(LEAST_BITS), step.all_reduces * step.steps_left)
-        return is_worth_it and choosing.is_hopeless(link, step.computing / step.all_reduces)
-
-    def _hide(self, gradients: GradientProfile) -> float:
-        # The backward pass of a slice is shorter.
-        return gradients.hidden * min(1.0, self._profile.last.data.recipe.micro_batches / self._machines)
-
-    def _time_all_reduce(self, gradients: GradientProfile, bits: int) -> float:
-        # The device encodes, the link sends and the owners sum side by side, so the slowest of them counts.
-        rate = min(self._rate, gradients.allowed_sizes[bits] / max(1e-6, gradients.encoding))
-        if bits != EXACT:
-            rate = min(rate, choosing.CODEC_RATE * bits / LEAST_BITS)
-        costs = AllReduceCosts.on_link(gradients.allowed_sizes, rate, self._delay, self._hide(gradients))
-        return gradients.encoding / BUCKETS + costs.seconds(bits) + gradients.decoding
-
-    def _make_local_steps(self, steps_alone: int) -> Outcome:
+    def _make_local_steps(self, computing: float, updates_per_step: float, *, has_turns: bool = False) -> Outcome:
         profile = self._profile
         weights = count_weights(profile.slots)
         nbytes = weights * _UPDATE_BYTES
-        step = self._compute_step(is_synchronous=False) + profile.last.overhead.step
-        costs = cadence.Costs(
+        step = computing + profile.last.overhead.step
+        times = cadence.Costs(
             step=step,
             exchange=nbytes / self._rate + cadence.guess_computing(profile.slots, step),
-            delays=self._round_delays,
+            delays=cadence.delays_of_round(self._delay),
             sync_point=profile.last.overhead.sync_point,
-            copies=weights * COPY_SECONDS,
+            copies=weights * constants.COPY_SECONDS,
         )
-        steps = steps_alone / self._shortening
-        allows_short = self.division.allows_short_intervals and not profile.last.ignores_factor
+        steps = profile.steps * updates_per_step
+        allows_short = self.division.allows_short_intervals and not (profile.last.ignores_factor or has_turns)
         length = steps if profile.steps_left else max(steps, _USUAL_LENGTH)
-        made = cadence.STEPS_WITH_TURNS if self.division.has_only_turns else round(length / 2)
-        chosen = cadence.choose(costs, steps=made, allows_short=allows_short)
-        full_syncs = math.ceil(steps_alone / (profile.steps_per_epoch or steps_alone))
-        seconds = steps * costs.of_step(chosen) + full_syncs * costs.of_round(1)
-        exchanges = steps / chosen.interval + full_syncs
-        return Outcome(None, chosen.interval, costs.of_step(chosen), seconds, exchanges * nbytes)
+        made = cadence.STEPS_WITH_TURNS if has_turns else round(length / 2)
+        chosen = cadence.choose(times, steps=made, allows_short=allows_short)
+        full_syncs = math.ceil(profile.steps / (profile.steps_per_epoch or profile.steps))
+        seconds = steps * times.of_step(chosen) + full_syncs * times.of_round(1)
+        return Outcome(None, chosen.interval, seconds, (steps / chosen.interval + full_syncs) * nbytes)

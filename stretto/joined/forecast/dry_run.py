@@ -23,22 +23,23 @@ from msgspec import structs
 from stretto.core.logging import logger
 from stretto.errors import ScriptFailed, StrettoError, UsageError
 from stretto.hooks.files.undo_log import ARCHIVE, walk_files
+from stretto.hooks.messages.gradients import Gradients, Proceed
 from stretto.hooks.messages.leader import EVALUATING, SAVING, Answer, Briefing
 from stretto.hooks.messages.rounds import Resume
 from stretto.hooks.shared.assignments import Assignment
-from stretto.joined.forecast.gradient_timer import GradientTimer
-from stretto.joined.forecast.profile import DRY_RUN_MACHINES, Pause, ScriptProfile, SliceProfile
+from stretto.joined.forecast.profile import DRY_RUN_MACHINES, GradientProfile, Pause, ScriptProfile, SliceProfile
 from stretto.joined.launch import Launch
 from stretto.joined.machine.earlier_files import remove_unused_folders, set_aside
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.script import RunningScript
 from stretto.joined.protocol.divisions import settle_division
+from stretto.joined.protocol.policy.candidates import count_steps_in_epoch
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.status import Participant, Report
-from stretto.joined.protocol.trade_offs import count_steps_in_epoch
+from stretto.joined.protocol.sync.contributions import find_denominator
+from stretto.joined.protocol.sync.link_monitor import count_bytes
 
 _WARM_UP_STEPS: Final = 4
-"""These also encode their gradients. Later ones do not pause for that, since a loader would get ahead meanwhile."""
 _INTERVALS: Final = 6
 _INTERVAL_SECONDS: Final = 1.0
 _MAX_INTERVAL: Final = 32
@@ -119,7 +120,7 @@ class _Starts:
             cleanup.callback(os.close, memory.file)
             script = RunningScript(self._launch, config, 0, memory, Briefing(leads=False), is_dry_run=True)
             cleanup.callback(self._end, script)
-            yield script, _DryRun(script, memory)
+            yield script, _DryRun(script)
 
     def _end(self, script: RunningScript) -> None:
         script.close()
@@ -145,9 +146,10 @@ def _ended_early(exit_code: int | None) -> StrettoError:
 
 
 class _DryRun:
-    def __init__(self, script: RunningScript, memory: SharedMemory) -> None:
+    def __init__(self, script: RunningScript) -> None:
         self._script = script
-        self._gradients = GradientTimer(script, memory)
+        self._offers: dict[int, Gradients] = {}
+        """The last one of each step."""
         self._reports: list[Report] = []
         self._assignments: tuple[Assignment, ...] = (Assignment(0, (1.0,)),)
         self._has_divided_evaluation = False
@@ -159,13 +161,27 @@ class _DryRun:
         while script.report is None and script.exit_code is None and time.monotonic() < deadline:
             script.wait(_POLL_SECONDS)
             if (offer := script.gradients) is not None:
-                self._gradients.answer(offer, encodes=not self._warm_reports)
+                self._answer(offer)
             elif (question := script.question) is not None:
                 if question.topic.startswith(SAVING):
                     return None
                 self._has_divided_evaluation |= bool(question.parts) and question.topic.startswith(EVALUATING)
                 script.answer(Answer(actions=question.actions))
         return script.report
+
+    def _answer(self, offer: Gradients) -> None:
+        """The script keeps its own gradients, as after an all-reduce of one machine."""
+        if offer.is_early:
+            self._script.proceed(Proceed(is_reduced=False))
+        else:
+            self._offers[offer.global_step] = offer
+            self._script.proceed(Proceed(loss=offer.loss / find_denominator({0: offer})))
+
+    def _describe_gradients(self) -> GradientProfile | None:
+        if not (offers := list(self._offers.values())):
+            return None
+        all_reduces = median_low(offer.ordinal + 1 for offer in offers)
+        return GradientProfile(count_bytes(offers[-1]), all_reduces, offers[-1].orthogonalizes)
 
     def measure(self, first: Report) -> ScriptProfile:
         profile = self._time_alone(self._time_whole_steps(first))
@@ -266,7 +282,7 @@ class _DryRun:
             first_step=first_step,
             step_seconds=self._average(timed),
             is_warm=sum(one.steps for one in warm) >= _FEWEST_INTERVALS,
-            gradients=self._gradients.describe(),
+            gradients=self._describe_gradients(),
         )
 
     def _time_alone(self, profile: ScriptProfile) -> ScriptProfile:

@@ -9,8 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from stretto.hooks.shared.tiles import EXACT
-from stretto.joined.forecast.assumed_run import NOTHING, REFUSED, AssumedLink, AssumedRun, Outcome
-from stretto.joined.forecast.assumed_turns import AssumedTurns
+from stretto.joined.forecast.assumed_run import NOTHING, REFUSED, AssumedLink, AssumedRun
 from stretto.joined.forecast.profile import ScriptProfile
 from stretto.joined.protocol.checks import count_memory
 
@@ -77,64 +76,25 @@ def estimate(profile: ScriptProfile, machines: int, link: AssumedLink) -> RunEst
     if division == REFUSED or not profile.step_seconds:
         return RunEstimate(network=link.name, machines=machines, division=division)
     outcome = run.train()
-    row = _make_row(profile, machines, link, run, outcome)
-    if run.division.has_only_turns or run.fails_on_slices:
-        row = _leave_to_one_machine(profile, replace(row, speedup=None))
-    elif run.prefers_one_machine(outcome):
-        row = _leave_to_one_machine(profile, row)
-    is_forced = profile.options.divide == "turns"
-    is_allowed = is_forced or (profile.is_default and not profile.options.keeps_training)
-    if profile.gradients is None or not (profile.can_take_turns and is_allowed):
-        return row
-    turns = AssumedTurns(profile, profile.gradients, machines, link)
-    start = 0 if is_forced else turns.find_start(None if row.trains_alone else outcome.step)
-    if start is None:
-        return row
-    taken = _add_earlier_steps(profile, turns.train(), start, None if row.trains_alone else outcome)
-    return replace(_make_row(profile, machines, link, turns, taken), model="differs", turns_after=start)
-
-
-def _add_earlier_steps(profile: ScriptProfile, turns: Outcome, start: int, shared: Outcome | None) -> Outcome:
-    """Let the steps up to ``start`` be shared, or made by one machine. If the length is unknown, only turns count."""
-    earlier = max(0, start - profile.first_step) / profile.steps_left if profile.steps_left else 0.0
-    seconds, nbytes = (profile.seconds, 0.0) if shared is None else (shared.seconds, shared.nbytes)
-    return turns._replace(
-        seconds=earlier * seconds + (1 - earlier) * turns.seconds,
-        nbytes=earlier * nbytes + (1 - earlier) * turns.nbytes,
-    )
-
-
-def _make_row(
-    profile: ScriptProfile, machines: int, link: AssumedLink, run: AssumedRun, outcome: Outcome
-) -> RunEstimate:
-    division = run.name_division()
-    return RunEstimate(
-        network=link.name,
-        machines=machines,
-        division=division,
+    memory = _PROCESS_BYTES + count_memory(profile.slots, has_local_steps=outcome.interval > 1)
+    row = RunEstimate(network=link.name, machines=machines, division=division, memory=memory)
+    if outcome.way == "alone":
+        shared = profile.step_seconds / outcome.otherwise if outcome.otherwise else None
+        return replace(
+            row, trains_alone=True, model="same", speedup=1.0, shared_speedup=shared, seconds=profile.seconds
+        )
+    row = replace(
+        row,
         bits=outcome.bits,
         interval=outcome.interval,
-        model=_judge_model(profile, division, outcome.bits),
         speedup=profile.seconds / outcome.seconds,
-        is_upper_bound=run.has_untimed_slices or profile.last.data.recipe.generates,
         seconds=outcome.seconds,
         traffic=round(2 * (machines - 1) * outcome.nbytes),
-        memory=_PROCESS_BYTES + count_memory(profile.slots, has_local_steps=outcome.bits is None),
     )
-
-
-def _leave_to_one_machine(profile: ScriptProfile, shared: RunEstimate) -> RunEstimate:
-    return RunEstimate(
-        network=shared.network,
-        machines=shared.machines,
-        division=shared.division,
-        trains_alone=True,
-        model="same",
-        speedup=1.0,
-        shared_speedup=shared.speedup,
-        seconds=profile.seconds,
-        memory=shared.memory,
-    )
+    if outcome.way == "turns":
+        return replace(row, division=outcome.way, model="differs", turns_after=outcome.since)
+    is_upper_bound = run.has_untimed_slices or profile.last.data.recipe.generates
+    return replace(row, model=_judge_model(profile, division, outcome.bits), is_upper_bound=is_upper_bound)
 
 
 def _judge_model(profile: ScriptProfile, division: str, bits: int | None) -> _Model:

@@ -14,38 +14,18 @@ from stretto.joined.protocol.divisions import Division, division_of, predict_div
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.status import Participant, Report
-from stretto.joined.protocol.sync import choosing
 
 DRY_RUN_MACHINES: Final = 2
 """The script takes itself for one of so many. If they would divide its epochs, so would more machines."""
 _UNKNOWN_LENGTH: Final = 1000
 
 
-@dataclass(frozen=True, kw_only=True)
-class GradientProfile:
-    """One all-reduce, of which a step has ``all_reduces``.
-
-    Attributes:
-        sizes: its bytes, by bits.
-        encoding, decoding: the seconds of the script's device.
-        hidden: the seconds of the backward pass in which buckets can travel.
-        orthogonalizes: whether an optimizer does that to the gradients, as Muon does.
-    """
+class GradientProfile(NamedTuple):
+    """The bytes of an all-reduce by bits, their number in a step, and whether an optimizer such as Muon needs them."""
 
     sizes: dict[int, int]
     all_reduces: int
-    encoding: float
-    decoding: float
-    hidden: float
     orthogonalizes: bool = False
-
-    @property
-    def least_bits(self) -> int:
-        return choosing.least_bits(self.all_reduces, orthogonalizes=self.orthogonalizes)
-
-    @property
-    def allowed_sizes(self) -> dict[int, int]:
-        return choosing.limit_rounding(self.sizes, self.least_bits)
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ Every machine applies the same events in the same order, because it derives them
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final, NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
@@ -17,13 +17,11 @@ from stretto.hooks.shared.assignments import Assignment
 from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.ledger import Ledger
-from stretto.joined.protocol.machine_use import MachineUse
+from stretto.joined.protocol.machine_use import MachineUse, StepTimes
+from stretto.joined.protocol.policy.values import DivisionDecision
 from stretto.joined.protocol.replicas import ReplicaEvent, ReplicaProgress
 from stretto.joined.protocol.run_state import MIN_INTERVAL, Cadence, RunState
-from stretto.joined.protocol.sharing import AllReduceState, Sharing, Suspicion, Timing
-
-KEPT_TIMINGS: Final = 15
-
+from stretto.joined.protocol.sharing import AllReduceState, ProbedLink, Sharing, Suspicion
 
 # The replicas
 
@@ -207,14 +205,23 @@ class AllReducesForgotten(NamedTuple):
 # The changes of mode
 
 
-class AllReduceTimed(NamedTuple):
-    timing: Timing
+class DivisionDecided(NamedTuple):
+    decision: DivisionDecision
+
+
+class GradientsSized(NamedTuple):
+    """They have these bytes, by bits. The bits are then chosen anew."""
+
+    sizes: dict[int, int]
 
 
 class BitsChosen(NamedTuple):
     bits: int
-    sizes: dict[int, int]
     seconds: dict[int, float]
+
+
+class BitsLimited(NamedTuple):
+    least: int
 
 
 class ObstacleFound(NamedTuple):
@@ -228,13 +235,7 @@ class LocalStepsBegun(NamedTuple):
 
 
 class LinkProbed(NamedTuple):
-    """While one machine trains, an all-reduce would take these seconds, by bits. The next one chooses its bits anew."""
-
-    seconds: dict[int, float]
-
-
-class ProbePostponed(NamedTuple):
-    step: int
+    link: ProbedLink
 
 
 class LinkRecovered(NamedTuple):
@@ -280,12 +281,13 @@ _AllReduceChange: TypeAlias = (
     | AllReducesForgotten
 )
 _ModeChange: TypeAlias = (
-    AllReduceTimed
+    DivisionDecided
+    | GradientsSized
+    | BitsLimited
     | BitsChosen
     | ObstacleFound
     | LocalStepsBegun
     | LinkProbed
-    | ProbePostponed
     | LinkRecovered
     | LocalStepsEnded
 )
@@ -346,9 +348,8 @@ def _choose_trainer(state: RunState, machine: int) -> RunState:
         trainer=machine,
         is_undivided=before.is_undivided or not state.has_begun,
         calls=before.calls,
-        avoids_turns_until=before.avoids_turns_until,
         failed_at=before.failed_at,
-        comparison=before.comparison,
+        times=StepTimes(slowness=before.times.slowness, excess=before.times.excess),
     )
     assignments = (Assignment.to_one(machine, state.sharing.machines),) if state.round else ()
     return replace(state, use=use, discard_limit=0, sharing=replace(state.sharing, assignments=assignments))
@@ -443,32 +444,25 @@ def _change_all_reduce(state: RunState, event: _AllReduceChange) -> RunState:
 def _change_mode(state: RunState, event: _ModeChange) -> RunState:
     own = state.all_reduce
     match event:
-        case AllReduceTimed(timing):
-            comparable = [x for x in own.timings if x.computing.keys() == timing.computing.keys()]
-            own = replace(own, timings=(*comparable, timing)[-KEPT_TIMINGS:])
-        case BitsChosen(bits, sizes, seconds):
-            if bits < own.bits:  # A link near a limit is given ever longer, so that the bits do not flap.
-                pause = MIN_INTERVAL * (4 ** min(own.roundings, 4) - 1)
-                own = replace(own, roundings=own.roundings + 1, keeps_rounding_until=own.step + pause)
-            own = replace(
-                own,
-                bits=bits,
-                sizes=sizes,
-                seconds=seconds,
-                timings=own.timings if (bits, sizes) == (own.bits, own.sizes) else (),
-            )
+        case DivisionDecided(decision):
+            takes_turns = decision.candidate.way == "turns"
+            use = replace(state.use, decision=decision, takes_turns=takes_turns, needs_timing=False, is_apart=False)
+            return replace(state, use=use)
+        case GradientsSized(sizes):
+            own = replace(own, sizes=sizes, bits=0)
+        case BitsChosen(bits, seconds):
+            own = replace(own, bits=bits, seconds=seconds)
+        case BitsLimited(least):
+            own = replace(own, least_bits=least, bits=max(least, own.bits))
         case ObstacleFound(reason):
             own = replace(own, obstacle=own.obstacle or reason)
         case LocalStepsBegun():
             # Each return costs a copy of the optimizer state, so a link that keeps failing is probed ever later.
-            may_recover = own.obstacle is not None and own.obstacle.cause is Cause.SLOW_LINK
             pause = MIN_INTERVAL * 4 ** min(own.returns, 4) * state.sharing.cycle_length
-            probe_step = state.global_step + pause if may_recover else None
-            own = replace(own, until=state.global_step if own.step else 0, probe_step=probe_step, timings=())
-        case LinkProbed(seconds):
-            own = replace(own, bits=0, seconds=seconds, timings=())
-        case ProbePostponed(step):
-            own = replace(own, probe_step=step)
+            probe_step = state.global_step + pause if own.blames_link else None
+            own = replace(own, until=state.global_step if own.step else 0, probe_step=probe_step)
+        case LinkProbed(link):
+            own = replace(own, link=link)
         case LinkRecovered():
             own = replace(own, obstacle=None, probe_step=None)
         case LocalStepsEnded():

@@ -33,7 +33,7 @@ from stretto.joined.protocol import (
     shares,
 )
 from stretto.joined.protocol.disk import Disk, Extras, Saved
-from stretto.joined.protocol.divisions import division_of, needs_probe, sync_mode_of
+from stretto.joined.protocol.divisions import division_of, sync_mode_of
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.gathering import CutOff, gather
 from stretto.joined.protocol.layout import count_weights
@@ -81,9 +81,7 @@ class Machine:
         self._start = Start(host, group, weights, self._say)
         self._rounds = Rounds(host, group, weights, self._notices)
         self._link = LinkMonitor(host, group, gradients, lambda: weights.config)
-        self._reducer = GradientReducer(
-            host, group, gradients, lambda: weights.config.options, self._link, self._dismiss
-        )
+        self._reducer = GradientReducer(group, gradients, lambda: weights.config.options, self._link, self._dismiss)
         self._sync_points: SyncPoints | None = None
         self._lacks_state = False
         self._informed: set[int] = set()
@@ -312,7 +310,6 @@ class Machine:
             wants_round=self._disk.wants_round,
             error=error,
             exchange_seconds=self._rounds.exchange_seconds,
-            all_reduce_seconds=self._reducer.seconds,
             sent=self._sent_bytes,
             cores=self._weights.cores,
             mark=self._host.mark,
@@ -508,10 +505,10 @@ class Machine:
         self._disk.record.share(self._group, statuses, self.state.leader)
         resuming.share_past(self.state, self._group, self._disk, participants, self.script)
         before = data_checks.remember_datasets(self.state, participants)
-        before = self._link.look_for_recovery(before, participants)
-        if needs_probe(self._weights.config, before, statuses):
+        if division_of(self._weights.config).needs_probe(before, statuses, participants):
             before = apply(before, events.DelayMeasured(self._start.measure_delay()))
-            before = self._link.measure(before, count_weights(self._weights.slots))
+            step = max(one.global_step for one in participants)
+            before = self._link.probe(before, len(statuses), step, count_weights(self._weights.slots))
         self.state = self._disk.advance(lambda: self._rounds.run(before, statuses, participants, self._sync_points))
         if self.state.use.is_spare(self._share):
             self._close_script()

@@ -99,7 +99,8 @@ class Rounds:
         if state.cadence.parts > 1 and not must_be_full:
             return self._run_partial(state, plan, statuses, offers, own)
         if calls := self._call_together(state, plan, offers, own):
-            return apply(state, events.FullRoundCalled(calls), events.UseUpdated(use))
+            kept = use if self._mode(state).is_synchronous else state.use  # (local steps may be ending for it)
+            return apply(state, events.FullRoundCalled(calls), events.UseUpdated(kept))
         if own is not None and plan.state.use.is_spare(own.script.machine) and not new:
             own = None  # Its script is about to be stopped.
         is_all_reduced = self._mode(state).is_synchronous and self._mode(plan.state).is_synchronous

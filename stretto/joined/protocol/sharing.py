@@ -7,7 +7,7 @@ import math
 from msgspec import Struct
 
 from stretto.hooks.shared.assignments import Assignment, assignment_at
-from stretto.hooks.shared.reasons import Reason
+from stretto.hooks.shared.reasons import Cause, Reason
 from stretto.hooks.shared.tiles import EXACT
 
 
@@ -89,15 +89,17 @@ class Sharing(Struct, frozen=True, kw_only=True):
         return total
 
 
-class Timing(Struct, frozen=True):
-    """The seconds of one all-reduce, and those that each machine has computed for it.
+class ProbedLink(Struct, frozen=True):
+    """The bytes that so many ``machines`` sum in a second, by a probe that has taken ``seconds`` after a ``step``.
 
-    A backward pass has ``hidden`` up to so many further seconds of it.
+    A sum ``overlaps`` the backward pass unless the scripts add up each other's memory.
     """
 
-    exchange: float
-    computing: dict[int, float]
-    hidden: float = 0.0
+    machines: int = 0
+    step: int = 0
+    rate: float = math.inf
+    seconds: float = 0.0
+    overlaps: bool = True
 
 
 class Suspicion(Struct, frozen=True):
@@ -117,12 +119,11 @@ class AllReduceState(Struct, frozen=True, kw_only=True):
     Attributes:
         bits: to which gradients are rounded; 0 until that is chosen.
         sizes, seconds: by bits, the bytes of the gradients, and the time of an all-reduce if that is estimated.
-        timings: the latest measurements with the present machines and bits.
+        least_bits: the fewest that the gradients tolerate.
         rounded_steps: how many steps were rounded, by bits.
-        roundings, keeps_rounding_until: how often the bits were lowered, and the step before which they do not rise.
         obstacle: why the next round changes to local steps, or why an earlier one has. None again once it is gone.
         until: during local steps, the last step that had an all-reduce.
-        probe_step: during local steps on a slow link, when it is probed next.
+        probe_step: during local steps on a slow link, the step from which on it is probed often.
         local_steps, returns: the local steps before the latest return to the all-reduce, and the number of returns.
         deviation: the first reason why the model is not the one that the script trains alone.
         optimizers_differ: whether the replicas may have different optimizer states.
@@ -137,10 +138,9 @@ class AllReduceState(Struct, frozen=True, kw_only=True):
     bits: int = 0
     sizes: dict[int, int] = {}
     seconds: dict[int, float] = {}
-    timings: tuple[Timing, ...] = ()
+    least_bits: int = 0
+    link: ProbedLink = ProbedLink()
     rounded_steps: dict[int, int] = {}
-    roundings: int = 0
-    keeps_rounding_until: int = 0
     obstacle: Reason | None = None
     until: int | None = None
     probe_step: int | None = None
@@ -155,6 +155,11 @@ class AllReduceState(Struct, frozen=True, kw_only=True):
     usual_norm: float = 0.0
     suspects: dict[int, Suspicion] = {}
     slices_unknown_loss: bool = False
+
+    @property
+    def blames_link(self) -> bool:
+        """Whether a slow link is the obstacle. A resumed run knows only its text."""
+        return self.obstacle is not None and (self.obstacle.cause is Cause.SLOW_LINK or self.probe_step is not None)
 
     @property
     def rounds(self) -> bool:

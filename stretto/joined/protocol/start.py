@@ -81,7 +81,7 @@ class Start:
         if self._reason is not None and division.has_shards:
             self._say(f"the machines do not share their steps{since(self._reason)}")
         elif self._reason is not None and not division.has_only_turns and not config.disabled_shortcuts:
-            self._say(Detail(f"the machines share their steps{since(self._reason)}"))
+            self._say(Detail(f"the machines can share their steps{since(self._reason)}"))
         if script is not None:
             script.config = config
         self._host.on_training_begun(None if script is None else script.machine, statuses, config)

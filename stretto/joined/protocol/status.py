@@ -9,7 +9,7 @@ from typing import Literal, TypeAlias
 from msgspec import Struct
 
 from stretto.hooks.messages.data import DataState
-from stretto.hooks.messages.gradients import Gradients, Overlap
+from stretto.hooks.messages.gradients import Gradients
 from stretto.hooks.messages.leader import Question
 from stretto.hooks.messages.rounds import Rates, StepParts, Work
 from stretto.hooks.shared.reasons import Reason
@@ -126,7 +126,6 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
         error: why the run cannot go on.
         sketch: a random projection of its update, in the first intervals.
         exchange_seconds: how long it takes to exchange all weights, apart from delays; 0 until that is measured.
-        all_reduce_seconds: those of its last all-reduce, unless the machines have judged them.
         sent: the bytes that it has sent to other machines since its start.
         cores: the threads with which it computes an exchange; 0 if a GPU does that.
         mark: before the training, the name of a file that it has put into its working folder.
@@ -161,7 +160,6 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
     error: str = ""
     sketch: list[float] = []
     exchange_seconds: float = 0.0
-    all_reduce_seconds: Overlap | None = None
     sent: int = 0
     cores: int = 1
     mark: str = ""

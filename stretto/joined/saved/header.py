@@ -24,7 +24,7 @@ from stretto.joined.protocol.machine_use import MachineUse
 from stretto.joined.protocol.replicas import ReplicaProgress, state_after_resume
 from stretto.joined.protocol.reporting.reasons import explain
 from stretto.joined.protocol.run_state import Cadence, RunConfig, RunState
-from stretto.joined.protocol.sharing import AllReduceState, Sharing, Timing
+from stretto.joined.protocol.sharing import AllReduceState, ProbedLink, Sharing
 from stretto.joined.saved import format as saved
 
 Worth: TypeAlias = tuple[bool, int]
@@ -111,7 +111,6 @@ _SAVED_TYPES: Final[dict[type, type]] = {
     Assignment: saved.SavedAssignment,
     AllReduceState: saved.SavedAllReduce,
     MachineUse: saved.SavedMachineUse,
-    Timing: saved.SavedTiming,
 }
 _PROTOCOL_TYPES: Final = {in_file: kind for kind, in_file in _SAVED_TYPES.items()}
 
@@ -154,6 +153,7 @@ def _read_metadata(path: Path, key: str) -> str:
 def _to_saved(value: Any) -> Any:
     given: dict[str, Any] = {}
     if isinstance(value, AllReduceState):
+        given["timings"] = ()
         given["obstacle"] = explain(value.obstacle) if value.obstacle else ""
         given["deviation"] = explain(value.deviation) if value.deviation else ""
     return _translate(value, _SAVED_TYPES, _to_saved, **given)
@@ -171,9 +171,8 @@ def _from_saved(value: Any) -> Any:
             "bits": 0,
             "covered_steps": 1,
             "seconds": {},
-            "timings": (),
-            "roundings": 0,
-            "keeps_rounding_until": 0,
+            "least_bits": 0,
+            "link": ProbedLink(),
             "usual_norm": 0.0,
             "suspects": {},
             "slices_unknown_loss": False,

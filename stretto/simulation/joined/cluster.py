@@ -14,8 +14,8 @@ from typing import Final
 from unittest.mock import patch
 
 from stretto.errors import Disagreement, TurnedAway
-from stretto.joined.protocol import trade_offs
 from stretto.joined.protocol.attendance import LAST_PATIENCE_SECONDS
+from stretto.joined.protocol.policy import candidates
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.start import CommandFailed
 from stretto.membership.messages import Vote
@@ -72,6 +72,7 @@ class JoinedCluster(SimulatedCluster):
         kinds = [fault.kind for fault in faults]
         self.min_agents = 1 if "split" in kinds else size - 1 if "late" in kinds else None
         super().__init__(seed, local_sgd(), size, faults, log)  # (the machines choose their strategy themselves)
+        self.network.rate = self.observer.training.rate
         self.write_log(str(self.observer.training))
 
     @property
@@ -81,7 +82,8 @@ class JoinedCluster(SimulatedCluster):
     def run(self) -> None:
         toy = self.observer.training.shared
         first_turn = toy.first_turn if toy else 0
-        with patch.object(trade_offs, "find_first_turn", lambda *_: first_turn) if first_turn else nullcontext():
+        sooner = patch.object(candidates, "may_begin_turns", lambda measured: measured.step >= first_turn)
+        with sooner if first_turn else nullcontext():
             super().run()
 
     def _make_agent(self, uid: int, label: int, vote: Vote | None) -> SimulatedProcess:

@@ -6,6 +6,7 @@ over any samples. Its cell gets the ratio of that size to the right one, so any 
 
 from __future__ import annotations
 
+import random
 import zlib
 from collections.abc import Sequence
 from dataclasses import replace
@@ -14,7 +15,7 @@ from typing import Final
 import numpy as np
 
 from stretto.hooks.messages.data import DataState, Reading
-from stretto.hooks.messages.gradients import Gradients, Overlap
+from stretto.hooks.messages.gradients import Gradients
 from stretto.hooks.messages.rounds import StepParts, Work
 from stretto.hooks.shared.assignments import StepAssignment
 from stretto.hooks.shared.cycles import COMMON_STEPS, LEAST_STEPS, Turn, find_cycle, find_turn
@@ -53,6 +54,7 @@ class StepLoop:
         self._sizes: dict[int, float] = {}
         """By cell, the sizes of the gradients that the next update gets."""
         self._clock = StepClock()
+        self._rng = random.Random(command.machine)
         weights = command.weights[:-1]
         self._origin: tuple[float, ...] = 0, zlib.crc32(weights.tobytes()), float(weights.sum()), 1.0
 
@@ -126,7 +128,7 @@ class StepLoop:
         work = self._controller.work
         workload = 0.0 if work.is_idle else work.workload or 1.0
         least = self._toy.idle_work if work.is_idle else self._toy.least_work / self._recipe.micro_batches
-        seconds = max(workload, least) * self._seconds_alone
+        seconds = max(workload, least) * self._seconds_alone * (1 + self._toy.noise * self._rng.uniform(-1, 1))
         self._clock.add(
             Work(workload, seconds),
             is_whole=work.is_whole and self._controller.syncs.has_synced,
@@ -215,21 +217,19 @@ class StepLoop:
         controller = self._controller
         seconds = self._clock.lap()
         tiles = (self._training.tiles,)
-        overlap = None
+        is_sent = False
         sends_early = self._toy.sends_early and not (self._origin or command.grants.has_grant(tiles))
         if sends_early and (foreseen := controller.work.foresee_contribution()):
             # Now and then, a gradient changes after it was sent.
-            is_final = (step + command.machine) % _CHANGES_EVERY > 0
-            self._fill_gradient(foreseen.weight * is_final, is_summand=True)
+            is_sent = (step + command.machine) % _CHANGES_EVERY > 0
+            self._fill_gradient(foreseen.weight * is_sent, is_summand=True)
             command.offer = foreseen.to_message(norm=0.0, tiles=tiles, is_early=True)
-            begun = command.process.cluster.clock.now
             yield None
-            overlap = Overlap(0.0, command.process.cluster.clock.now - begun) if is_final else None
         while True:
             offered = controller.contribute(can_recompute=self._toy.recomputes and not self._is_sliced)
             self._fill_gradient(offered.weight, is_summand=True)
             offer = offered.to_message(
-                norm=sum(self._sizes.values()), tiles=tiles, overlap=overlap, origin=self._origin, seconds=seconds
+                norm=sum(self._sizes.values()), tiles=tiles, is_sent=is_sent, origin=self._origin, seconds=seconds
             )
             if controller.orders.has_whole_steps:
                 turn = controller.orders.turn
@@ -238,7 +238,7 @@ class StepLoop:
             factor = controller.on_reduced(offered, command.answer)
             if not (indices := command.answer.recompute):
                 break
-            overlap = None
+            is_sent = False
             fraction = len(indices) / self._recipe.micro_batches
             seconds = fraction * self._seconds_alone
             yield seconds
@@ -285,7 +285,8 @@ class StepLoop:
         (epoch, before) = divmod(self._command.global_step - 1, self._size)
         samples = self._toy.samples
         has_obstacle = 0 < self._toy.obstacle_at <= self._command.global_step
-        saving = max(0.0, 1 - max(0.5, self._toy.least_work)) * self._seconds_alone / self._recipe.micro_batches
+        whole = self._seconds_alone / self._recipe.micro_batches
+        is_timed = self._toy.times_slice and not self._recipe.framework
         return DataState(
             is_divided=True,
             steps_per_epoch=self._size,
@@ -293,7 +294,8 @@ class StepLoop:
             division=self._controller.division.name,
             recipe=replace(self._recipe, turn_obstacle="the toy has changed") if has_obstacle else self._recipe,
             read_ahead=self._read_ahead,
-            slice_saving=saving if self._toy.has_batch_norm else None,
+            has_batch_norm=self._toy.has_batch_norm,
+            pass_seconds=(whole, max(0.5, self._toy.least_work) * whole) if is_timed else (),
         )
 
     def _save(self) -> None:

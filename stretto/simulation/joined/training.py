@@ -7,6 +7,7 @@ another value than 1 if the optimizer has a wrong state.
 
 from __future__ import annotations
 
+import math
 import random
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
@@ -63,8 +64,10 @@ class ToySteps:
         may_train_alone: whether the run may leave machines out. A plain loop then has whole first batches.
         fastest: whether such a run has ``--fastest``.
         least_work: the part of a whole step's time that even the smallest slice takes.
-        has_batch_norm: whether slices would change it, so that the script times one in advance.
-        is_probed: whether its gradients are so large that the machines probe their link before the first all-reduce.
+        has_batch_norm: whether slices would change it.
+        times_slice: whether a plain loop times half a batch in advance.
+        noise: by what part the time of a step varies.
+        is_probed: whether its gradients have a megabyte, so that the rate of the link matters.
         idle_work: the part of a whole step's time that another machine's turn takes.
         obstacle_at: the step from which on it cannot take turns; 0 for none. Its recipe may rule them out at once.
         first_turn: the step after which the default may take turns, since the real rule needs long runs; 0 keeps that.
@@ -84,6 +87,8 @@ class ToySteps:
     fastest: bool = True
     least_work: float = 0.0
     has_batch_norm: bool = False
+    times_slice: bool = True
+    noise: float = 0.0
     is_probed: bool = False
     idle_work: float = 0.01
     obstacle_at: int = 0
@@ -111,6 +116,7 @@ class ToyTraining:
         is_large: whether it is exchanged in pieces, as a large one is.
         saves_every: the steps between the checkpoints from which the script resumes; 0 if it has none.
         resumes_with: the number of machines after a power cut; 0 for as many as before.
+        rate: the bytes that each machine can send in a second.
         shared: None if the machines divide the epochs.
     """
 
@@ -126,6 +132,7 @@ class ToyTraining:
     is_large: bool = False
     saves_every: int = 0
     resumes_with: int = 0
+    rate: float = math.inf
     shared: ToySteps | None = None
 
     def steps_of(self, machine: int) -> int:
@@ -234,7 +241,10 @@ def draw_default_training(rng: random.Random, machines: int, seconds: float) -> 
             divide="auto",
             least_work=rng.choice((0.0, 1.0, 1.0)),
             planned_steps=rng.choice((steps, 1000, 1_000_000)),
+            fastest=rng.random() < 0.3,
+            times_slice=rng.random() < 0.5,
         ),
+        rate=rng.choice((math.inf, 125e6, 12.5e6)),
     )
 
 

@@ -1,7 +1,9 @@
 """Without ``--fastest``, a run keeps the script's batches, steps and optimizer, and predicts before it slices."""
 
+import math
 import random
 from dataclasses import replace
+from itertools import groupby
 
 import pytest
 from joined_clusters import FAR, NEAR, run
@@ -23,6 +25,44 @@ def test_the_default_has_no_turns_and_no_local_steps_on_any_machines_and_links(s
     jams = [jam(rng.uniform(0, 10), 1000, rng.choice([200, 900]))] * (rng.random() < 0.6)
     cluster = run(by_default(*seconds, fastest=False, **toy), *jams, seed=rng.choice([NEAR, FAR]))
     assert set(history(cluster)) <= {"shared", "one"} and "local steps" not in phases(cluster)
+
+
+def draw_steady_run(seed, *, fastest):
+    rng = random.Random(seed)
+    step = rng.choice([0.03, 0.1, 0.3, 1.0])
+    seconds = [step * rng.choice([1, 1, 1.3, 2]) for _ in range(rng.randint(2, 4))]
+    recipe = rng.choice([LIGHT.recipe, LIGHT.recipe, TRAINER, replace(TRAINER, micro_batches=4)])
+    toy = {"recipe": recipe, "least_work": rng.uniform(0, 1), "has_batch_norm": rng.random() < 0.3}
+    training = by_default(*seconds, steps=200, first_turn=60, fastest=fastest, is_probed=True, noise=0.04, **toy)
+    return replace(training, rate=math.exp(rng.uniform(-3, 3)) * 1e6 / step)
+
+
+def list_choices(cluster):
+    decisions = (x.state.use.decision for x in watch(cluster))
+    return [chosen for chosen, _ in groupby(one.candidate for one in decisions if one.seconds)]
+
+
+@pytest.mark.sampled(8)
+@pytest.mark.parametrize("fastest", [False, True])
+@pytest.mark.parametrize("seed", range(40))
+def test_a_steady_run_changes_its_division_at_most_once_and_once_more_with_fastest(seed, fastest):
+    choices = list_choices(run(draw_steady_run(seed, fastest=fastest)))
+    assert 1 <= len(list(groupby(one.way for one in choices))) <= 2 + fastest, choices
+    assert fastest or (len(set(choices)) == len(choices) and not any(one.needs_permission for one in choices)), choices
+
+
+@pytest.mark.parametrize(
+    ("rate", "way", "bits", "speedup"), [(1e8, "steps", 32, 1.6), (6e5, "steps", 4, 1.02), (1e5, "alone", 32, 0.9)]
+)
+def test_the_bandwidth_decides_the_choice_and_the_time(rate, way, bits, speedup):
+    cluster = run(by_default(1.2, 1.2, steps=100, fastest=False, least_work=0.0, is_probed=True), rate=rate)
+    assert [(one.way, one.bits) for one in list_choices(cluster)] == [(way, bits)]
+    assert cluster.clock.now < 120 / speedup
+
+
+def test_batch_norm_whose_slices_cannot_be_timed_stays_whole_and_the_run_says_why():
+    cluster = run(by_default(0.4, 0.4, fastest=False, least_work=0.5, has_batch_norm=True, recipe=TRAINER))
+    assert phases(cluster)[-1] == "alone" and "since slices would change its batch norm" in said(cluster)
 
 
 def test_spares_are_named_at_once_with_what_fastest_would_gain():

@@ -83,9 +83,9 @@ def test_storms_around_both_changes_of_mode_violate_no_guarantee():
         size = rng.randint(2, 3)
         drawn = draw_shared_training(rng, size, JOINED_SECONDS)
         training = replace(drawn, strategy=None, shared=replace(drawn.shared, hides_gradients=False))
-        later = [replace(x, time=x.time + 12) for x in draw_joined_faults(rng, "storm", size) if x.kind != "late"]
-        jam = Fault(2.0, "jam", (0,), 13.0, pieces=450)
-        cluster = run(training, jam, *later, batches=(20,) * size, epochs=3, step_seconds=(0.3 * size,) * size)
+        later = [replace(x, time=x.time + 28) for x in draw_joined_faults(rng, "storm", size) if x.kind != "late"]
+        jam = Fault(2.0, "jam", (0,), 29.0, pieces=450)
+        cluster = run(training, jam, *later, batches=(40,) * size, epochs=3, step_seconds=(0.3 * size,) * size)
         returns += any(snapshot.state.all_reduce.returns for snapshot in cluster.observer.snapshots)
     assert returns >= 15
 

@@ -101,7 +101,7 @@ def test_a_script_that_restarts_far_behind_the_run_catches_up():
 
 
 def test_a_slow_link_ends_the_all_reduce():
-    assert "they made local steps after step 4" in said(run(sharing(2, steps=8, strategy=None), seed=FAR))
+    assert "they made local steps after step 2" in said(run(sharing(2, steps=8, strategy=None), seed=FAR))
 
 
 @pytest.mark.parametrize("fault", [Fault(2.0, "fall", (1,), pieces=9), Fault(2.0, "trip", (1,), pieces=1)], ids=str)
@@ -149,11 +149,11 @@ def test_a_run_of_one_machine_shares_its_steps_with_an_added_one():
     assert ONE_MACHINE in said(cluster) and last_parts(cluster) == {0: 3, 1: 3}
 
 
-JAM = Fault(2.0, "jam", (0,), 12.0, pieces=450)
+JAM = Fault(2.0, "jam", (0,), 30.0, pieces=450)
 
 
 def test_the_all_reduce_returns_when_the_link_recovers():
-    text = said(run(sharing(2, steps=64, strategy=None), JAM))
+    text = said(run(sharing(2, steps=110, strategy=None), JAM))
     assert text.index("on, they make local steps") < text.rindex("on, they all-reduce their exact")
     assert "of the steps were local steps" in text and "missed no sample" in text
 

@@ -61,7 +61,7 @@ def test_the_interval_of_local_steps_counts_the_updates_of_the_fastest_machine()
 
 @pytest.mark.slow
 def test_a_loss_during_local_steps_costs_at_most_an_interval_of_that_machine():
-    cluster = run(forced(0.5, 0.5, 0.5, steps=200), SLOW_LINK, Fault(48.0, "kill", (2,)))
+    cluster = run(forced(0.5, 0.5, 0.5, steps=200), SLOW_LINK, Fault(36.0, "kill", (2,)))
     state = last_state(cluster)
     assert state.all_reduce.until and 0 < sum(count_batches(cluster) == 0) <= state.sharing.missed + 0.01 <= 32
 

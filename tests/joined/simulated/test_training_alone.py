@@ -17,7 +17,8 @@ from stretto.simulation.joined.training import ROUNDING, ToyTraining
 pytestmark = pytest.mark.slow
 
 LONG = 100_000
-NO_QUICKER = replace(PLAIN, least_work=1.0)
+NO_QUICKER = replace(PLAIN, least_work=1.0, times_slice=False)
+"""Only slices show that they take as long as their batch."""
 LARGE = replace(PLAIN, is_probed=True)
 
 
@@ -93,14 +94,14 @@ def test_a_large_model_on_a_slow_link_makes_no_all_reduce():
     assert phases(cluster) == ["shared", "apart", "alone"] and not watch(cluster)[-1].state.all_reduce.step
 
 
-def test_a_short_trial_stays_shared():
-    assert phases(run(by_default(NO_QUICKER, steps=30))) == ["shared"]
+def test_a_short_trial_stays_on_one_machine():
+    assert phases(run(by_default(PLAIN, steps=30))) == ["shared", "apart", "alone"]
 
 
 @pytest.mark.parametrize("read_ahead", [2, 32])
 def test_a_fast_link_stays_shared(read_ahead):
     cluster = run(by_default(replace(PLAIN, read_ahead=read_ahead), steps=75, planned=LONG))
-    assert phases(cluster) == ["shared", "timing", "shared"]
+    assert phases(cluster) == ["shared", "apart", "shared"]
     assert_exact(cluster)
 
 
@@ -109,7 +110,7 @@ def test_the_faster_machine_is_chosen():
 
 
 def test_a_slow_leader_does_not_train_alone_because_a_restarted_machine_is_fast():
-    training = by_default(replace(PLAIN, least_work=0.3), (2.0, 0.3), steps=90, planned=LONG)
+    training = by_default(PLAIN, (1.0, 0.4), steps=90, planned=LONG)
     assert "alone" not in phases(run(training, Fault(13.0, "crash", (1,))))
 
 
@@ -118,7 +119,7 @@ def test_a_crashed_script_starts_again_before_the_choice():
 
 
 def test_local_steps_that_lose_end_in_one_machine():
-    seen = phases(run(by_default(TRAINER, steps=200, planned=LONG), jam(3, 1000), jam(20, 1000, 900)))
+    seen = phases(run(by_default(TRAINER, steps=200, planned=LONG), jam(3, 1000), jam(12, 1000, 900)))
     assert "local steps" in seen and seen[-1] == "alone"
 
 
@@ -131,11 +132,21 @@ def test_a_recovered_link_brings_the_spares_back():
     assert_exact(cluster)
 
 
+FEW_GAINS = by_default(replace(TRAINER, fastest=False), (0.3, 6.0), steps=200, planned=LONG)
+MORE_MACHINES = (Fault(35.0, "add", (0,)),)
+"""The second machine is too slow to help, but the third is like the first."""
+
+
 @pytest.mark.parametrize(
-    "change", [Fault(12.0, "add", (0,)), Fault(12.0, "slow", (0,), pieces=5)], ids=["added machine", "slower trainer"]
+    ("training", "faults"),
+    [
+        (FEW_GAINS, MORE_MACHINES),
+        (by_default(NO_QUICKER, steps=170, planned=LONG), [Fault(16.0, "slow", (0,), pieces=5)]),
+    ],
+    ids=["added machine", "slower trainer"],
 )
-def test_a_change_of_the_machines_brings_the_spares_back(change):
-    cluster = run(by_default(NO_QUICKER, steps=170, planned=LONG), change)
+def test_a_change_of_the_machines_brings_the_spares_back(training, faults):
+    cluster = run(training, *faults)
     assert "alone calling shared" in " ".join(phases(cluster))
     assert_exact(cluster)
 
@@ -145,11 +156,7 @@ def test_a_change_of_the_machines_brings_the_spares_back(change):
 STORIES = {
     "slow slices": (by_default(NO_QUICKER, steps=60, planned=LONG), (), NEAR),
     "slow link": (by_default(LARGE, (0.2,) * 3, steps=60, planned=LONG), (), FAR),
-    "added machine": (
-        by_default(replace(TRAINER, least_work=6.0), steps=170, planned=LONG),
-        (Fault(20.0, "add", (0,)),),
-        NEAR,
-    ),
+    "added machine": (FEW_GAINS, MORE_MACHINES, NEAR),
     "second loss": (by_default(LARGE, (0.2,) * 3, steps=60, planned=LONG), (Fault(9.0, "crash", (0,)),), FAR),
 }
 
@@ -177,7 +184,7 @@ def test_the_final_weights_have_each_sample_once_after_the_trainer_is_lost(story
     assert_exact(run(training, *faults, Fault(find_time(story, phase), kind, (0,)), seed=seed))
 
 
-@pytest.mark.parametrize("phase", ["timing", "chosen"])
+@pytest.mark.parametrize("phase", ["apart", "chosen"])
 def test_a_loss_before_the_handover_costs_only_the_slices_that_were_loaded(phase):
     training, _, seed = STORIES["slow slices"]
     cluster = run(training, Fault(find_time("slow slices", phase), "kill", (0,)), seed=seed)

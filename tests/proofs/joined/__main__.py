@@ -29,11 +29,11 @@ sys.path.append(str(Path(__file__).resolve().parents[2]))
 from program_installs import ROOT, Missing
 from program_recipes import division, work
 from program_results import RESULTS, RUNS, measure, read_measured
-from program_runs import ONE_FINAL_MODEL, TURNS, is_acceptable
+from program_runs import ONE_FINAL_MODEL, SHARE, TURNS, is_acceptable
 from programs import PROGRAMS
 
 PAGE = ROOT / "docs/details/joined-programs.md"
-HEAD = "| program | name and version | division | work | difference of the weights |\n" + "|---" * 5 + "|\n"
+HEAD = "| program | name and version | without options | weights | if both machines must train |\n" + "|---" * 5 + "|\n"
 
 
 def describe_weights(joined):
@@ -43,17 +43,24 @@ def describe_weights(joined):
 
 
 def describe(program, alone, results):
-    """Return the cells from "division" on."""
+    """Return the cells from "without options" on."""
     joined = results[""]
     if not is_acceptable(program, results):
         return f"**fails**: {'; '.join(one['verdict'] for one in results.values())}", "", ""
     if joined["verdict"] == "refused":
         return "refused", "", ""
-    parts = f"{work(joined) / alone['trained']:.0%}"
-    if turns := results.get(TURNS):
-        parts += "; no turns" if turns["verdict"] == "refused" else f"; {work(turns) / alone['trained']:.0%} in turns"
     caveats = {"warned": "; evaluates a shard", ONE_FINAL_MODEL: f"; needs `{program.options}`"}
-    return division(alone, joined) + caveats.get(joined["verdict"], ""), parts, describe_weights(joined)
+
+    def describe_work(result, name=""):
+        share = f", {work(result) / alone['trained']:.0%}" * (result.get("machines", 2) > 1)
+        return (name or division(alone, result)) + share + caveats.get(result["verdict"], "")
+
+    both = ""
+    if turns := results.get(TURNS):
+        both = "no turns" if turns["verdict"] == "refused" else describe_work(turns, "turns")
+    elif shared := results.get(SHARE):
+        both = f"{describe_work(shared)}; {describe_weights(shared)}"
+    return describe_work(joined), describe_weights(joined), both
 
 
 def row(name, result):

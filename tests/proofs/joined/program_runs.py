@@ -16,8 +16,6 @@ from program_recipes import find_shortfalls, shares_steps
 from programs import Source
 from support.network_namespaces import only_loopback
 
-from stretto.joined.launch import KEEP_MACHINES_VARIABLE
-
 PATIENCE = 900
 """Seconds."""
 CHECKPOINTS = ("checkpoint-*", "*.pt", "*.pth", "*.pth.tar", "*.ckpt", "step-*", "checkpoints/0*", "lora*.safetensors")
@@ -27,6 +25,7 @@ DIFFERENT_WEIGHTS = "the machines save different weights"
 WHOLE_STEPS = 8
 """All machines may compute these in full: the first two, and those whose batches a loader has read by then."""
 TURNS = "--divide turns"
+SHARE = "--share 1,1"
 PREPARED = {}
 """For each command that makes inputs, a copy of the working folder after that command."""
 
@@ -42,7 +41,6 @@ class Machine:
             "PYTHONPATH": f"{HERE}/observer:{ROOT}",
             "TALLY": program.tally,
             "AWAITS_BACKWARD": "1" if program.accumulates else "",
-            KEEP_MACHINES_VARIABLE: "1" if program.shares_steps else "",
             "OMP_NUM_THREADS": "1",
             "HF_HUB_OFFLINE": "1",
             "HF_HOME": "cache",
@@ -312,10 +310,11 @@ def find_faults(program, machines, alone, joined):
 
 
 def try_joined(program, folder, alone, weights):
-    """Return the results by options. If one machine trains, a long training would take turns, so try those too."""
+    """Return the results by options. If one machine trains, a larger model may get both, so ask for those too."""
     results = {"": run_joined(program, folder / "plain", alone, "", weights)}
     if results[""]["machines"] == 1:
-        results[TURNS] = run_joined(program, folder / "turns", alone, TURNS)
+        options = SHARE if program.shares_steps else TURNS
+        results[options] = run_joined(program, folder / "both", alone, options, weights)
     return results
 
 

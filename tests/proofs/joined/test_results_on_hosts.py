@@ -39,7 +39,7 @@ def lab(tmp_path):
 
 
 def join(lab, name, *options):
-    words = ("--hosts=a,b", "--folder=~/work", "--copy", "--output=out", *options)
+    words = ("--hosts=a,b", "--folder=~/work", "--copy", "--output=out", "--share=1,1", *options)
     return lab.ask("join", *words, "--", sys.executable, "train.py", name)
 
 
@@ -73,7 +73,18 @@ def test_an_old_folder_is_not_sent_over_checkpoints_and_unsaved_weights_outlive_
 
 def test_invited_machines_follow_the_folder_of_the_first_one(lab, tmp_path):
     def start(name, experiment, *words):
-        command = (sys.executable, "-m", "stretto", "join", *words, "--", sys.executable, "train.py", experiment)
+        command = (
+            sys.executable,
+            "-m",
+            "stretto",
+            "join",
+            *words,
+            "--share=1",
+            "--",
+            sys.executable,
+            "train.py",
+            experiment,
+        )
         return lab.hosts.start(name, *command, output=tmp_path / "output")
 
     def train(experiment, *, closes_terminal=False):

@@ -9,16 +9,14 @@ side stream encodes and copies the bucket after that event.
 
 from __future__ import annotations
 
-import math
 import threading
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
 from torch import Tensor
 
-from ...messages.gradients import Gradients, Grant, Overlap, WriteGradients
+from ...messages.gradients import Gradients, Grant, WriteGradients
 from ...messages.rounds import Order
 from ...shared.devices import SideStreams, wait_for
 from ..link.connection import MachineConnection
@@ -52,8 +50,6 @@ class EarlySend:
         self._find_weight = find_weight
         self._weight: float | None = None
         self._has_samples = offer.fraction > 0
-        self._begun = math.inf
-        self._overlap = Overlap(0.0, 0.0)
         self._has_failed = False
         self._sent: dict[int, list[int]] = {}
         """By bucket, the checksums of what was encoded."""
@@ -101,7 +97,6 @@ class EarlySend:
                 self._has_failed = not (self._try_to_write(order, memory) or self._try_to_write(order, memory))
         except Exception:  # Memory may be short beside the activations. Any other error recurs in the ordinary send.
             self._has_failed = True
-        self._begun = min(self._begun, time.monotonic())
 
     def _try_to_write(self, order: WriteGradients, memory: Tensor) -> bool:
         """Return whether the script has left the gradients alone meanwhile."""
@@ -124,26 +119,23 @@ class EarlySend:
                 hook.remove()
             for device in self._devices:
                 wait_for(device)  # Its time belongs to the step.
-            ended = time.monotonic()
             with clock.stopped():
                 self._thread.join()
         except BaseException:
             self._connection.hang_up()
             raise
-        self._overlap = Overlap(hidden=max(0.0, ended - self._begun), waited=time.monotonic() - ended)
 
     @property
     def was_ordered(self) -> bool:
         """False if the other machines have not been ready for it."""
         return bool(self._sent) or self._has_failed
 
-    def confirm(self, final: TiledGradients, weight: float) -> Overlap | None:
-        """Return the times if exactly these gradients were sent, with this weight."""
+    def confirm(self, final: TiledGradients, weight: float) -> bool:
+        """Return whether exactly these gradients were sent, with this weight."""
         if self._connection.sync_points != self._sync_points:
-            return None  # A round may have freed what was written.
+            return False  # A round may have freed what was written.
         is_whole = len(self._sent) == len(self._is_ready) and not self._has_failed
         if not is_whole or weight != self._weight or [*map(id, final.parameters)] != [*map(id, self._tiled.parameters)]:
-            return None
+            return False
         sent = [checksum for checksums in self._sent.values() for checksum in checksums]
-        are_equal = self._kinds == final.kinds and sent == final.checksum_buckets(self._sent)
-        return self._overlap if are_equal else None
+        return self._kinds == final.kinds and sent == final.checksum_buckets(self._sent)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable, Sequence
 from ctypes import CDLL
 from statistics import median_high
@@ -15,7 +14,7 @@ from torch.optim import Optimizer
 
 from ...data.rank_data import RankData
 from ...intercept.patch import Function
-from ...messages.gradients import Gradients, Overlap, Proceed, ReadGradients, ScalerState, WriteGradients
+from ...messages.gradients import Gradients, Proceed, ReadGradients, ScalerState, WriteGradients
 from ...messages.rounds import Order
 from ...shared.generator_states import NoiseSource
 from ...shared.reasons import Cause, because
@@ -78,7 +77,6 @@ class GradientExchange:
         self._all_reduces: dict[int, int] = {}
         """The all-reduces of each recent step."""
         self._lap_seconds = 0.0
-        self._read_seconds = 0.0
         self._noise_source = NoiseSource()
         self._lap_begun = clock.now()
         self._withheld: list[tuple[Tensor, Tensor | None]] = []
@@ -151,32 +149,30 @@ class GradientExchange:
             finally:
                 self.is_sending = False
 
-    def _confirm_early(self, tiled: TiledGradients, weight: float) -> Overlap | None:
+    def _confirm_early(self, tiled: TiledGradients, weight: float) -> bool:
         """A script that changes its gradients later makes them travel twice, so it is tried ever more rarely."""
         early = self._early
         self._early = None
         self._pause_left = max(0, self._pause_left - 1) if len(tiled.tiles) > 1 else self._pause
         if early is None or not early.was_ordered:
-            return None
-        if (overlap := early.confirm(tiled, weight)) is None:
+            return False
+        if not (is_sent := early.confirm(tiled, weight)):
             self._pause = self._pause_left = 4 * self._pause
-        return overlap
+        return is_sent
 
     def _write_ahead(self, tiled: TiledGradients, weight: float, *, has_samples: bool) -> dict[str, Any]:
         """Return what the offer says of gradients that are already written. With a grant, they all are."""
-        begun = time.monotonic()
         copies = self._copies
         self._copies = None
         has_offered_early = self._early is not None and self._early.grant is None
-        overlap = self._confirm_early(tiled, weight)
+        is_sent = self._confirm_early(tiled, weight)
         grants = self._connect().grants
         if (grant := grants.find_grant(tiled.layout)) is None:
-            return {"overlap": overlap if has_offered_early else None}
-        if overlap is None:
+            return {"is_sent": is_sent and has_offered_early}
+        if not is_sent:
             copied = None if copies is None else copies.confirm(tiled, grant, weight)
             tiled.write_granted(grants.own_summand, weight, has_samples=has_samples, copied=copied)
-        writing = time.monotonic() - begun + (overlap.waited if overlap else 0.0)
-        return {"grant": grant, "copy_seconds": writing + self._read_seconds}
+        return {"grant": grant}
 
     def _offer(self, offer: Gradients, tiled: TiledGradients, weight: float) -> Proceed:
         """Make the final offer, and follow the orders and the answer."""
@@ -193,9 +189,7 @@ class GradientExchange:
         with connection.closing_on_error(), grants.awaiting_sum(offer):
             answer = connection.offer(offer, obey)
             if answer.factor is not None:
-                begun = time.monotonic()
                 tiled.read_granted(grants.summands, grants.own, answer.factor)
-                self._read_seconds = time.monotonic() - begun
         grants.accept(answer.grant, tiled.layout)
         return answer
 

@@ -9,7 +9,7 @@ A second signal can interrupt any line here. So nothing here takes a lock, as th
 
 from __future__ import annotations
 
-import _thread
+import _thread  # noqa: PLC2701  (documented, and starts a thread without a lock)
 import math
 import os
 import signal

@@ -11,9 +11,8 @@ from stretto.hooks.shared.shortcuts import DEFERRING, LOSS_TEST, SLICING, TRACKI
 from stretto.joined.protocol.divisions.choosing import settle_division as settle_division
 from stretto.joined.protocol.divisions.descriptions import TURNS_CAVEAT as TURNS_CAVEAT
 from stretto.joined.protocol.divisions.divided_epochs import DividedEpochs
-from stretto.joined.protocol.divisions.estimates import can_share_steps as can_share_steps
 from stretto.joined.protocol.divisions.interface import Division as Division
-from stretto.joined.protocol.divisions.machine_count import needs_probe as needs_probe
+from stretto.joined.protocol.divisions.measuring import can_share_steps as can_share_steps
 from stretto.joined.protocol.divisions.shared_steps import SharedSteps
 from stretto.joined.protocol.divisions.step_tally import StepTally as StepTally
 from stretto.joined.protocol.divisions.tally import EpochTally as EpochTally

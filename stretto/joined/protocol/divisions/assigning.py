@@ -11,8 +11,7 @@ from stretto.hooks.shared.assignments import Assignment, assignment_at
 from stretto.hooks.shared.cycles import LEAD
 from stretto.hooks.shared.recipes import SLICES, TURNS
 from stretto.joined.protocol.divisions.balancing import Balancer, update_speeds, update_whole_speeds
-from stretto.joined.protocol.divisions.dealing import Dealer
-from stretto.joined.protocol.divisions.turn_choice import complete_times, may_accumulate, pad_times
+from stretto.joined.protocol.divisions.dealing import Dealer, complete_times, may_accumulate, pad_times
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.sharing import Sharing
 from stretto.joined.protocol.status import Participant, Report

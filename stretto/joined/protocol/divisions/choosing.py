@@ -10,7 +10,8 @@ from stretto.errors import Disagreement, UsageError
 from stretto.hooks.shared.division_choice import Choice, choose
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.hooks.shared.recipes import EPOCHS, TURNS
-from stretto.joined.protocol import data_checks, trade_offs
+from stretto.joined.protocol import data_checks
+from stretto.joined.protocol.policy.candidates import needs_its_steps
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.status import Participant
 
@@ -60,7 +61,7 @@ def settle_division(config: RunConfig, participants: Sequence[Participant]) -> C
 def _find_obstacle(participants: Sequence[Participant], machines: int) -> Cause | None:
     """Return why shared steps would not train the script's model. A framework's recipe may need them all the same."""
     recipe = participants[0].report.data.recipe
-    if recipe.framework and (recipe.micro_batches >= machines or trade_offs.needs_its_steps(recipe)):
+    if recipe.framework and (recipe.micro_batches >= machines or needs_its_steps(recipe)):
         return None
     if any(one.report.hides_gradients for one in participants):
         return Cause.HIDDEN_GRADIENTS

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import statistics
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Final
+
+from stretto.joined.protocol.run_state import RunState
+from stretto.joined.protocol.status import Report
 
 _MOST_TURNS: Final = 4
 _LONGEST_CYCLE: Final = 8
@@ -13,6 +17,21 @@ _GAIN: Final = 1.1
 """Other turns must be this many times as fast. Smaller gains may be noise."""
 NOISE_SECONDS: Final = 0.02
 """Added to each measured time, so that very short steps count as equal."""
+
+
+def may_accumulate(state: RunState, report: Report) -> bool:
+    """Return whether a machine can have several turns for one update. Its steps must have a single backward pass."""
+    return report.data.recipe.micro_batches == state.all_reduce.all_reduces == 1 and len(report.optimizers) <= 1
+
+
+def complete_times(measured: Mapping[int, float], machines: Collection[int]) -> dict[int, float]:
+    """Return the seconds of a step for each machine. One that was not timed is taken to be like the others."""
+    usual = statistics.median(measured.values() or [1.0])
+    return {machine: measured.get(machine, usual) for machine in machines}
+
+
+def pad_times(seconds: Mapping[int, float]) -> dict[int, float]:
+    return {machine: own + NOISE_SECONDS for machine, own in seconds.items()}
 
 
 @dataclass(frozen=True)

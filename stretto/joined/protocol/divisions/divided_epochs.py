@@ -78,6 +78,9 @@ class DividedEpochs:
         # A script that has loaded its generators may have drawn other data, which does no harm here.
         return None if one.report.has_loaded_state else data_checks.find_other_data(state, one)
 
+    def needs_probe(self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant]) -> bool:
+        return False
+
     def prepare(self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant]) -> RunState:
         state = paces.set_paces(state, participants)
         data_checks.check_data(furthest_first(participants, state), state)

@@ -100,6 +100,9 @@ class Division(Protocol):
     def find_misfit(self, state: RunState, one: Participant) -> str | None:
         """Return the error of a script that cannot take part in this division; None if it can."""
 
+    def needs_probe(self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant]) -> bool:
+        """Return whether the link is probed before this round."""
+
     def prepare(self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant]) -> RunState:
         """Check the scripts' data, and return the state from which a round is planned."""
 

@@ -27,8 +27,8 @@ from stretto.joined.protocol.attendance import can_catch_up, find_done, find_fin
 from stretto.joined.protocol.divisions import broken_cycles, descriptions, step_tally
 from stretto.joined.protocol.divisions.assigning import Assigner
 from stretto.joined.protocol.divisions.balancing import find_workloads
+from stretto.joined.protocol.divisions.deciding import RoundDecider
 from stretto.joined.protocol.divisions.interface import Extent, Pace, Workload
-from stretto.joined.protocol.divisions.machine_count import MachineCount
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.leadership import seniority
 from stretto.joined.protocol.ledger import origin_of
@@ -114,6 +114,10 @@ class SharedSteps:
             "again"
         )
 
+    def needs_probe(self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant]) -> bool:
+        active = [one for one in participants if one.machine in _find_active(state, statuses, participants)]
+        return bool(active) and RoundDecider(self._config, statuses, active).needs_probe(state)
+
     def prepare(self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant]) -> RunState:
         first = participants[0]
         machines = _find_active(state, statuses, participants)
@@ -133,7 +137,7 @@ class SharedSteps:
         last_step = recipe.last_step or recipe.steps or None
         state = apply(state, events.SharingUpdated(sharing), events.LastStepNamed(last_step))
         if active:
-            return MachineCount(self._config, statuses, active).review(state)
+            return RoundDecider(self._config, statuses, active).review(state)
         return state if _is_finished(statuses, state, state.global_step) else self._continue_turns(state)
 
     def _continue_turns(self, state: RunState) -> RunState:

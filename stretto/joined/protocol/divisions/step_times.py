@@ -9,10 +9,11 @@ from msgspec.structs import replace
 
 from stretto.hooks.shared.assignments import assignment_at
 from stretto.hooks.shared.recipes import BATCHES
-from stretto.joined.protocol.machine_use import StepTimes, Window
+from stretto.joined.protocol.machine_use import Excess, MachineUse, StepTimes, Window
+from stretto.joined.protocol.policy.costs import predict
+from stretto.joined.protocol.policy.values import Candidate, Measurements
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Participant, Report
-from stretto.joined.protocol.trade_offs import count_steps_in_epoch, is_clear_gain
 
 WINDOWS: Final = 2
 """The quickest of so many tells the time of a shared step. Another one may have waited for a lost machine."""
@@ -21,23 +22,53 @@ FRESH_STEPS: Final = 256
 _LEAST_STEPS: Final = 8
 _NOISE_SECONDS: Final = 0.02
 _FAR_SLOWER: Final = 2.0
+_CLEARLY: Final = 1.2
+"""Times that differ by this factor do not just vary."""
+_LOAD_SECONDS: Final = 1800.0
+"""A way that once was quicker may have suffered from a passing load. After so long, its best time counts again."""
 
 
 def measure(state: RunState, active: Sequence[Participant]) -> StepTimes:
     """Return the times after a round of these scripts."""
     step = active[0].global_step
-    times = replace(state.use.times, epoch_end=step + count_steps_in_epoch(active[0].report.data))
+    times = state.use.times
     if whole := {one.machine: seconds for one in active if (seconds := _time_whole_step(one.report))}:
         times = replace(times, whole=whole, timed_at=step)
     elif sums := {one.machine: seconds for one in active if (seconds := _add_micro_batches(one.report))}:
         # Exchanges may slow the micro-batches down, as on shared cores. So a quicker time holds while it is fresh.
         earlier = times.whole if step - times.timed_at <= FRESH_STEPS else {}
         times = replace(times, whole={machine: min(x, earlier.get(machine, x)) for machine, x in sums.items()})
-    savings = [saving for one in active if (saving := one.report.data.slice_saving) is not None]
-    times = replace(times, slowness=_find_slowness(times), slice_saving=min(savings, default=times.slice_saving))
+    passes = [one.report.data.pass_seconds for one in active if one.report.data.pass_seconds]
+    times = replace(times, slowness=_find_slowness(times), passes=min(passes, default=times.passes))
     if not state.use.exchanges:
-        return replace(times, shared=(), window=Window(), lost=0.0)
+        return replace(times, shared=(), window=Window())
     return _time_shared_steps(state, times, active)
+
+
+def is_surprising(use: MachineUse, *, is_cheap: bool) -> bool:
+    """Return whether the latest shared steps differ so much from their prediction that this is worth a probe."""
+    seconds = [*use.times.shared[-1:], use.decision.seconds]
+    return max(seconds) > (_CLEARLY if is_cheap else _FAR_SLOWER) * min(seconds)
+
+
+def add_excess(state: RunState, measured: Measurements, present: Candidate) -> tuple[StepTimes, Measurements]:
+    """Note how much longer than predicted the present way takes, and correct all ways that have run."""
+    times = state.use.times
+    step = measured.step
+    found = {way: own for way, own in times.excess.items() if (step - own.step) * measured.alone < _LOAD_SECONDS}
+    seconds = {way: max(0.0, own.seconds if way in found else own.least) for way, own in times.excess.items()}
+    if times.shared and present.way in measured.work:
+        # An earlier window may have had another link than the one that was just probed.
+        windows = times.shared[-1:] if state.all_reduce.link.step == step else times.shared
+        latest = min(windows) - predict(measured, present)
+        if len(windows) == WINDOWS:
+            least = min(latest, found[present.way].least) if present.way in found else latest
+            times = replace(times, excess=times.excess | {present.way: Excess(latest, least, step)})
+        else:
+            latest = min(latest, seconds.get(present.way, 0.0))
+        seconds[present.way] = latest
+    work = {way: replace(own, excess=seconds.get(way, 0.0)) for way, own in measured.work.items()}
+    return times, replace(measured, work=work)
 
 
 def find_fastest(state: RunState, times: StepTimes, active: Sequence[Participant]) -> Participant:
@@ -51,7 +82,7 @@ def find_fastest(state: RunState, times: StepTimes, active: Sequence[Participant
     if state.sharing.has_own_loop:  # One that has replayed more than the leader may lack its past.
         rivals = [one for one in rivals if since[one.machine] <= since[leader.machine]]
     fastest = min(rivals, key=lambda one: whole[one.machine])
-    return fastest if is_clear_gain(whole[leader.machine], whole[fastest.machine] + _NOISE_SECONDS) else leader
+    return fastest if whole[leader.machine] >= _CLEARLY * (whole[fastest.machine] + _NOISE_SECONDS) else leader
 
 
 def time_alone(state: RunState, times: StepTimes, active: Sequence[Participant]) -> float:
@@ -90,7 +121,7 @@ def _time_shared_steps(state: RunState, times: StepTimes, active: Sequence[Parti
     begun = times.window
     now = Window(conditions, report.effort.steps, report.effort.waiting)
     if begun.conditions != conditions or begun.steps > now.steps:
-        return replace(times, window=now, shared=(), in_vain=0.0)
+        return replace(times, window=now, shared=())
     if _has_whole_batches(state, active[0].global_step):
         return replace(times, window=now)
     steps = now.steps - begun.steps
@@ -98,17 +129,7 @@ def _time_shared_steps(state: RunState, times: StepTimes, active: Sequence[Parti
     if report.work is None or steps < least:
         return times
     seconds = report.work.seconds + (now.waiting - begun.waiting) / steps
-    times = replace(times, window=now, shared=(*times.shared, seconds)[-WINDOWS:])
-    if not (alone := time_alone(state, times, active)):
-        return times
-    times = replace(times, lost=max(0.0, times.lost + steps * (seconds - alone)))
-    if state.sharing.has_turns:
-        gains = is_clear_gain(alone * state.use.before_turns, min(times.shared))
-        return replace(times, in_vain=0.0 if gains else times.in_vain + steps * seconds)
-    if len(times.shared) < WINDOWS:  # (the first slices may warm up)
-        return times
-    computing = max(one.report.work.seconds for one in active if one.report.work) / alone
-    return replace(times, computing=computing, workers=len(active))
+    return replace(times, window=now, shared=(*times.shared, seconds)[-WINDOWS:])
 
 
 def _has_whole_batches(state: RunState, step: int) -> bool:

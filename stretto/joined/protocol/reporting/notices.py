@@ -7,13 +7,14 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
 from stretto.core.user_messages import Detail, UserMessage
+from stretto.hooks.messages.data import DataState
 from stretto.hooks.messages.leader import RETRY, Decision
 from stretto.hooks.shared.division_choice import choose
 from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.hooks.shared.shortcuts import SLICING
 from stretto.joined.protocol import attendance, rates
 from stretto.joined.protocol.attendance import is_current
-from stretto.joined.protocol.divisions import division_of
+from stretto.joined.protocol.divisions import can_share_steps, division_of
 from stretto.joined.protocol.machine_use import MachineUse
 from stretto.joined.protocol.plan import Plan
 from stretto.joined.protocol.reporting.advice import advise_shares
@@ -246,18 +247,15 @@ class Notices:
         may_name_turns = before.round > 0 or SLICING in config.disabled_shortcuts  # (else the first lines do)
         if use.trainer is not None and before.use.trainer is None:
             data = plan.participants[0].report.data
-            obstacle = (
-                choose("auto", data.recipe, config.machines).reason if division_of(config).has_only_turns else None
-            )
-            if SLICING in config.disabled_shortcuts and data.recipe.micro_batches == 1:
-                obstacle = because(Cause.NO_SLICES)
-            line = describe_choice(self._name(use.trainer), plan.state.global_step, use.comparison, obstacle)
-            advice = advise_sharing(data, config, use.comparison)
-            has_advice = use.comparison.machines > 1 and plan.state.sharing.turns_since is None
+            machines = len(self._present or ())
+            obstacle = None if use.decision.otherwise else _find_obstacle(data, config)
+            line = describe_choice(self._name(use.trainer), plan.state.global_step, machines, use.decision, obstacle)
+            advice = advise_sharing(data, config, use.decision)
+            has_advice = machines > 1 and plan.state.sharing.turns_since is None
             self._say(f"{line}. {advice}" if has_advice else line)
         elif use.calls_spares and not self._use.calls_spares:
             self._say(
-                "the spares start their scripts, to take turns" if use.takes_turns else describe_call(use.comparison)
+                "the spares start their scripts, to take turns" if use.takes_turns else describe_call(use.decision)
             )
         elif may_name_turns and plan.state.sharing.has_turns and not self._has_named_turns:
             self._start = None
@@ -377,6 +375,17 @@ class Notices:
             self._say(text)
 
 
+def _find_obstacle(data: DataState, config: RunConfig) -> Reason | None:
+    """Return why shared steps were no candidate."""
+    if SLICING in config.disabled_shortcuts and data.recipe.micro_batches == 1:
+        return because(Cause.NO_SLICES)
+    if not can_share_steps(config, data):
+        return choose("auto", data.recipe, config.machines).reason
+    return because(Cause.UNTIMED_BATCH_NORM) if data.has_batch_norm and not data.pass_seconds else None
+
+
 def _has_divided(state: RunState, config: RunConfig) -> bool:
     """Return whether the machines have begun to divide their work as the division says."""
-    return state.sharing.has_turns if division_of(config).has_only_turns else not state.use.is_undivided
+    use = state.use
+    is_whole = use.is_undivided or use.needs_timing or use.chosen is not None
+    return state.sharing.has_turns if division_of(config).has_only_turns else not is_whole

@@ -132,7 +132,7 @@ class Progress:
         if state.use.times.whole:
             self._speeds_alone = {}
         for number, report in reports.items():
-            advice = advise_sharing(report.data, config, state.use.comparison)
+            advice = advise_sharing(report.data, config, state.use.decision)
             self._advice_for_sharing = "" if state.sharing.turns_since else advice
             if _is_timed(report) and (speed := division.measure_pace(state, report).alone):
                 self._speeds_alone[number] = speed

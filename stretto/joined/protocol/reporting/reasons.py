@@ -22,6 +22,7 @@ _SENTENCES: Final = {
     Cause.FORMER_SHARES: "the last run in this folder",
     Cause.GPU_SPEEDS: "the speeds of the GPUs",
     Cause.GPU_COUNTS: "the numbers of GPUs",
+    Cause.UNTIMED_BATCH_NORM: "slices would change its batch norm, and their gain cannot be predicted in this loop",
     Cause.SLOW_LINK: "even a rounded all-reduce would make a step take {:.3g} times as long",
     Cause.HIDDEN_GRADIENTS: "the optimizer's gradients cannot be reached",
     Cause.UNEQUAL_PARAMETERS: "the optimizers of the machines train different parameters in step {:,}",

@@ -9,9 +9,9 @@ from stretto.hooks.settings import ALLREDUCE_BY_BITS
 from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.hooks.shared.tiles import EXACT
 from stretto.joined.protocol.divisions import sync_mode_of
+from stretto.joined.protocol.policy.values import LEAST_BITS
 from stretto.joined.protocol.reporting.reasons import explain, since
 from stretto.joined.protocol.run_state import RunConfig, RunState
-from stretto.joined.protocol.sync.choosing import LEAST_BITS
 from stretto.monitoring.overview import Fidelity
 
 _WORTH_SAYING_SECONDS: Final = 0.05
@@ -129,7 +129,7 @@ def _describe_seconds(seconds: float, state: RunState) -> str:
 
 def _offer_all_reduce(state: RunState) -> str:
     own = state.all_reduce
-    if not own.seconds or (own.obstacle and own.probe_step is None):
+    if not own.seconds or (own.obstacle and not own.blames_link):
         return ""
     bits = EXACT if own.sizes and own.sizes[EXACT] == own.sizes[LEAST_BITS] else LEAST_BITS
     if own.local_steps and not own.obstacle:  # (the times are those of the recovered link)

@@ -14,12 +14,12 @@ def describe_turns(state: RunState) -> str:
     """Return the line for turns that begin with the newest assignment, or go on after a resume."""
     start = max(state.global_step + 1, state.sharing.assignments[-1].start)
     line = f"from step {start:,} on, the machines take turns at whole batches"
-    comparison = state.use.comparison
-    if not comparison.alone:
+    decision = state.use.decision
+    if not decision.otherwise:
         return f"{line}. {TURNS_CAVEAT}"
-    before = spell_seconds(comparison.alone * state.use.before_turns)
+    before = spell_seconds(decision.otherwise)
     return (
-        f"{line}, so a step may take {spell_seconds(comparison.shared)} instead of {before}. {TURNS_CAVEAT}; "
+        f"{line}, so a step may take {spell_seconds(decision.seconds)} instead of {before}. {TURNS_CAVEAT}; "
         "a run without --fastest keeps the model"
     )
 

@@ -20,8 +20,8 @@ from stretto.joined.protocol.plan import Plan, find_new_slots, matching_slots
 from stretto.joined.protocol.ports import Weights
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunState
 from stretto.joined.protocol.status import Participant, Status, has_newcomer
+from stretto.joined.protocol.sync.contributions import unchecked_suspect
 from stretto.joined.protocol.sync.interface import Scope
-from stretto.joined.protocol.sync.reducer import unchecked_suspect
 
 _DRIFT: Final = 0.001
 """Updates whose norms differ by this fraction are not just rounded differently."""
@@ -102,6 +102,8 @@ class AllReduce:
         if use.needs_timing or use.chosen is not None:
             lead = max(0, state.sharing.assignments[-1].start - 1 - state.global_step)
             return max(1, lead + (_TIMED_STEPS if use.needs_timing and step < _SECONDS_ALONE else 0))
+        if weights.config.may_train_alone and use.trainer is None and (state.round == 1 or not use.times.whole):
+            return _TIMED_STEPS
         is_alone = use.trainer is not None and not use.calls_spares
         if step and is_alone and plan.participants[0].report.data.recipe.ranks == 1:
             # Each round also waits for the spares' answers.

@@ -16,6 +16,7 @@ from itertools import combinations
 from statistics import median_low
 from typing import Final, NamedTuple, TypeAlias
 
+from stretto.errors import Disagreement
 from stretto.hooks.messages.gradients import Gradients, Proceed
 from stretto.joined.protocol.events import GradientsJudged
 from stretto.joined.protocol.sharing import AllReduceState, Suspicion
@@ -189,3 +190,11 @@ def find_denominator(offers: Offers) -> float:
     """Return what the sum is divided by. If samples are missing, the result is a mean over the others."""
     tokens = [offer.tokens for offer in offers.values() if offer.tokens is not None]
     return (math.fsum(tokens) if tokens else add_fractions(offers)) or 1.0
+
+
+def unchecked_suspect(machine: int, finding: str) -> Disagreement:
+    return Disagreement(
+        f"the gradients of machine {machine} were {finding}. No other machine can recompute them in this loop, so the "
+        "run stops before its good checkpoints are replaced. Check that machine's hardware and data, and resume "
+        "without it; or use --divide steps --strategy diloco, which leaves such updates out"
+    )

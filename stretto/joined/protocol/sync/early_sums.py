@@ -15,9 +15,9 @@ from typing import Final
 import msgspec
 
 from stretto.core.decoding import decode_msgpack
-from stretto.hooks.messages.gradients import Gradients, Overlap, Proceed
+from stretto.hooks.messages.gradients import Gradients, Proceed
 from stretto.hooks.shared.tiles import Precision, TileLayout
-from stretto.joined.protocol.ports import GradientBuffer, Host, Script
+from stretto.joined.protocol.ports import GradientBuffer, Script
 
 _PATIENCE_SECONDS: Final = 1.0
 """For the final offer. The script may go on with another backward pass."""
@@ -29,25 +29,20 @@ class EarlySum:
     Attributes:
         offsets: where the sum is; None unless it is complete.
         final_offers: by machine, those that have come with it.
-        tail: the seconds of the sum after the final offer, which the rank cannot measure.
     """
 
-    def __init__(self, host: Host, script: Script | None, tiles: Sequence[TileLayout]) -> None:
-        self._host = host
+    def __init__(self, script: Script | None, tiles: Sequence[TileLayout]) -> None:
         self._script = script
         self._tiles = tuple(tiles)
-        self._offered_at: float | None = None
+        self._is_released = False
         self.offsets: list[int] | None = None
         self.final_offers: dict[int, Gradients] = {}
-        self.tail = Overlap(0.0, 0.0)
 
     def run(self, gradients: GradientBuffer, precision: Precision, machines: int) -> None:
         """All machines call it together."""
         found = gradients.all_reduce(self._script, self._tiles, precision, machines, self._fetch_offer)
-        if self._offered_at is None:
+        if not self._is_released:
             release(self._script)
-        else:
-            self.tail = Overlap(0.0, self._host.now() - self._offered_at)
         if found is not None:
             self.offsets = found.offsets
             offers = (decode_msgpack(zlib.decompress(raw), tuple[int, Gradients]) for raw in found.attachments)
@@ -58,7 +53,7 @@ class EarlySum:
             return b""
         release(script)
         script.wait(_PATIENCE_SECONDS)
-        self._offered_at = self._host.now()
+        self._is_released = True
         if (offer := script.gradients) is None or offer.is_early or offer.tiles != self._tiles:
             return b""
         return zlib.compress(msgspec.msgpack.encode((script.machine, replace(offer, tiles=()))))

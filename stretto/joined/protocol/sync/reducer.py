@@ -9,7 +9,7 @@ from typing import Final
 from msgspec import structs
 
 from stretto.errors import Disagreement
-from stretto.hooks.messages.gradients import Gradients, Grant, Overlap, Proceed
+from stretto.hooks.messages.gradients import Gradients, Grant, Proceed
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.hooks.shared.seeds import derive_seed
@@ -18,11 +18,11 @@ from stretto.joined.protocol import events
 from stretto.joined.protocol.attendance import can_catch_up, find_done, is_active
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.machine_use import MachineUse
-from stretto.joined.protocol.ports import GradientBuffer, Group, Host, Script
+from stretto.joined.protocol.ports import GradientBuffer, Group, Script
 from stretto.joined.protocol.replicas import ReplicaEvent, ReplicaState
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Status
-from stretto.joined.protocol.sync import choosing, contributions, early_sums
+from stretto.joined.protocol.sync import contributions, early_sums
 from stretto.joined.protocol.sync.contributions import Offers
 from stretto.joined.protocol.sync.early_sums import EarlySum
 from stretto.joined.protocol.sync.link_monitor import LinkMonitor
@@ -37,26 +37,20 @@ class GradientReducer:
 
     The scripts keep their own gradients until all machines have the result. So a failed all-reduce is repeated.
     ``options`` returns those of the run, and ``dismiss`` ends the script of a machine for good.
-
-    Attributes:
-        seconds: of the last all-reduce, until the machines have judged them.
     """
 
     def __init__(
         self,
-        host: Host,
         group: Group,
         gradients: GradientBuffer,
         options: Callable[[], Options],
         link: LinkMonitor,
         dismiss: Callable[[int, Reason], None],
     ) -> None:
-        self.seconds: Overlap | None = None
         self._early: dict[object, EarlySum] = {}
         """The latest early sum, by what it is a sum of."""
         self._link = link
         self._dismiss = dismiss
-        self._host = host
         self._group = group
         self._gradients = gradients
         self._options = options
@@ -86,7 +80,7 @@ class GradientReducer:
             state = self._link.begin(state, waiting, len(statuses))
         if may_go_apart and _should_go_apart(state, statuses, waiting):
             _answer(script, Proceed(is_reduced=False, is_alone=True))
-            return apply(state, events.LinkRecovered(), events.UseUpdated(MachineUse(is_apart=True, is_undivided=True)))
+            return apply(state, events.UseUpdated(MachineUse(is_apart=True, is_undivided=True)))
         if objections := self._find_objections(state, statuses, waiting):
             _answer(_if_among(script, waiting), _DECLINED)
             return apply(state, *objections)
@@ -105,7 +99,7 @@ class GradientReducer:
 
         if not state.round and len({offer.origin[:2] for offer in offers.values()}) > 1:
             state = apply(state, events.DeviationFound(because(Cause.UNEQUAL_START)))
-        state = self._link.review(state, statuses, offers)
+        state = self._link.limit_bits(state, offers)
         counted = contributions.select_summands(verdict.counted)
         denominator = contributions.find_denominator(counted)
         senior = offers[_find_senior(state, offers)]
@@ -114,7 +108,6 @@ class GradientReducer:
         may_grant = self._may_grant(state, offers, counted)
         if is_granted := may_grant and _have_same_grant(offers):
             self._early = {}
-            self._note_seconds(state, None if script is None else Overlap(0.0, offers[script.machine].copy_seconds))
         elif not self._reduce(state, len(statuses), counted, script, factor):
             return state
 
@@ -143,7 +136,9 @@ class GradientReducer:
     def _leave_out(self, verdict: contributions.Judgment) -> None:
         for machine in verdict.faulty:
             if machine in verdict.counted:
-                raise unchecked_suspect(machine, "far larger than the others, or not finite, in most recent steps")
+                raise contributions.unchecked_suspect(
+                    machine, "far larger than the others, or not finite, in most recent steps"
+                )
             self._dismiss(machine, because(Cause.WRONG_GRADIENTS))
 
     def _dismiss_other_precision(self, state: RunState, waiting: Offers) -> bool:
@@ -186,22 +181,13 @@ class GradientReducer:
 
     def _reduce(self, state: RunState, machines: int, offers: Offers, script: Script | None, factor: float) -> bool:
         """Give the script the sum times ``factor``. Return False if a machine or a script has failed meanwhile."""
-        begun = self._host.now()
-        self.seconds = None
-        early = self._early.get(_identify(state, offers)) if all(x.overlap for x in offers.values()) else None
+        early = self._early.get(_identify(state, offers)) if all(x.is_sent for x in offers.values()) else None
         self._early = {}
         if (offsets := (early and early.offsets) or self._sum(state, machines, offers, script)) is None:
             return False
         if script is not None:
             self._gradients.hand_out(script, offsets, _find_precision(state, offers), factor)
-            parts = [Overlap(0.0, self._host.now() - begun)]
-            if early and (own := offers.get(script.machine)) and own.overlap:
-                parts += [own.overlap, early.tail]
-            self._note_seconds(state, Overlap(sum(x.hidden for x in parts), sum(x.waited for x in parts)))
         return True
-
-    def _note_seconds(self, state: RunState, seconds: Overlap | None) -> None:
-        self.seconds = None if state.all_reduce.obstacle else seconds
 
     def sum_early(self, state: RunState, statuses: Sequence[Status], script: Script | None) -> list[Status] | None:
         """Sum during the backward passes, if the step looks ordinary. The final offers decide whether that counts.
@@ -217,7 +203,7 @@ class GradientReducer:
         if not is_whole or self._link.must_begin(state, waiting, len(statuses)):
             early_sums.release(script)
             return None
-        early = EarlySum(self._host, script, _find_tiles(waiting))
+        early = EarlySum(script, _find_tiles(waiting))
         early.run(self._gradients, _find_precision(state, waiting), len(statuses))
         if early.offsets is not None:
             self._early[_identify(state, waiting)] = early
@@ -243,8 +229,7 @@ def _should_go_apart(state: RunState, statuses: Sequence[Status], waiting: Offer
         return False
     offers = waiting.values()
     are_alike = len({(x.global_step, x.origin) for x in offers}) == 1 and not _compare_precisions(waiting)
-    is_slow = choosing.prefers_apart(state.all_reduce.seconds, max(offer.seconds for offer in offers))
-    return are_alike and is_slow and all(offer.can_go_alone for offer in offers)
+    return are_alike and all(offer.can_go_alone for offer in offers)
 
 
 def _find_tiles(offers: Offers) -> tuple[TileLayout, ...]:
@@ -349,14 +334,6 @@ def _may_spoil_weights(offers: Offers) -> bool:
     """Return whether only some machines bring in NaN, which no scaler skips. A round must look before any save."""
     are_finite = [math.isfinite(offer.norm) for offer in offers.values() if offer.scaler is None]
     return any(are_finite) and not all(are_finite)
-
-
-def unchecked_suspect(machine: int, finding: str) -> Disagreement:
-    return Disagreement(
-        f"the gradients of machine {machine} were {finding}. No other machine can recompute them in this loop, so the "
-        "run stops before its good checkpoints are replaced. Check that machine's hardware and data, and resume "
-        "without it; or use --divide steps --strategy diloco, which leaves such updates out"
-    )
 
 
 def _needs_round(before: RunState, after: RunState, statuses: Sequence[Status]) -> bool:

@@ -1,0 +1,105 @@
+"""Turns what a run has timed and probed into the measurements of its policy."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from msgspec.structs import replace
+
+from stretto.hooks.messages.data import DataState
+from stretto.hooks.shared.recipes import SLICES, TURNS
+from stretto.hooks.shared.shortcuts import SLICING, TURN_TAKING
+from stretto.joined.protocol.divisions import step_times
+from stretto.joined.protocol.divisions.balancing import find_workloads
+from stretto.joined.protocol.divisions.dealing import Dealer, complete_times, may_accumulate, pad_times
+from stretto.joined.protocol.policy import candidates, costs
+from stretto.joined.protocol.policy.values import Measurements, UpdateWork, Way
+from stretto.joined.protocol.run_state import RunConfig, RunState
+from stretto.joined.protocol.status import Participant, Report, Status
+
+
+def can_share_steps(config: RunConfig, data: DataState) -> bool:
+    has_slices = data.division == SLICES and SLICING not in config.disabled_shortcuts
+    has_slices &= not (data.recipe.loss_obstacle and config.may_train_alone)  # A later test has failed.
+    return data.division != TURNS and (data.recipe.micro_batches > 1 or has_slices)
+
+
+def can_take_turns(config: RunConfig, active: Sequence[Participant]) -> bool:
+    has_obstacle = any(one.report.data.recipe.turn_obstacle for one in active)
+    return not has_obstacle and TURN_TAKING not in config.disabled_shortcuts
+
+
+def measure(
+    config: RunConfig, state: RunState, statuses: Sequence[Status], active: Sequence[Participant], present: Way
+) -> Measurements:
+    """Return those of a round, without any excess. A run whose options name its way times no whole step for that."""
+    step = active[0].global_step
+    data = active[0].report.data
+    latest = max(1e-6, *(one.report.step_seconds for one in active))
+    alone = step_times.time_alone(state, state.use.times, active) or latest
+    machines = [s.machine for s in statuses if s.machine is not None and s.state != "failed"]
+    sharers = machines if state.use.trainer is not None else [one.machine for one in active]
+    work: dict[Way, UpdateWork] = {}
+    if not config.may_train_alone:
+        work["steps"] = _describe_work(state, latest, data.recipe.micro_batches / len(active))
+    elif len(sharers) > 1 and all(can_share_steps(config, one.report.data) for one in active):
+        work["steps"] = _share_step(state, active, sharers, alone, is_present=present == "steps")
+    if len(machines) > 1 and can_take_turns(config, active):
+        work["turns"] = _take_turns(state, active[0].report, machines, alone)
+    return Measurements(
+        alone=alone,
+        work=work,
+        sizes=candidates.limit_sizes(state.all_reduce.sizes, state.all_reduce.least_bits),
+        rate=state.all_reduce.link.rate,
+        latency=state.delay,
+        step=step,
+        steps_left=candidates.expect_steps_left(step, state.last_step, candidates.count_steps_in_epoch(data)),
+        slices_batch_norm=data.has_batch_norm and data.division == SLICES,
+        is_slice_timed=bool(state.use.times.passes) or present != "alone" or "steps" in state.use.times.excess,
+        has_spares=state.use.trainer is not None,
+        has_taken_turns=state.sharing.turns_since is not None,
+        suits_epochs=candidates.may_divide_epochs(data, len(machines)),
+    )
+
+
+def _time_machines(state: RunState, machines: Collection[int], alone: float) -> dict[int, float]:
+    times = state.use.times
+    slow = {machine: factor * alone for machine, factor in times.slowness.items() if machine not in times.whole}
+    seconds = complete_times(times.whole or {0: alone}, machines)
+    return {machine: slow.get(machine, own) for machine, own in seconds.items()}
+
+
+def _describe_work(state: RunState, computing: float, passes: float) -> UpdateWork:
+    own = state.all_reduce
+    return costs.describe_work(computing, passes, own.all_reduces, overlaps=own.link.overlaps)
+
+
+def _share_step(
+    state: RunState, active: Sequence[Participant], machines: Collection[int], alone: float, *, is_present: bool
+) -> UpdateWork:
+    report = active[0].report
+    data = report.data
+    batches = data.recipe.micro_batches
+    fraction = find_workloads(data.recipe, data.division, len(machines))[1]
+    seconds = _time_machines(state, machines, alone).values()
+    fastest = min(seconds)
+    repeated = min(fastest, report.parts.repeated) if report.parts and data.division != SLICES else 0.0
+    computing = max(repeated + fraction * (fastest - repeated), 1 / sum(1 / own for own in seconds))
+    if data.division == SLICES and state.use.times.passes:
+        whole, half = (batches * own for own in state.use.times.passes)
+        # Only half a batch was timed, and not its loading. With batch norm, nothing else is taken to shrink.
+        saved = max(0.0, whole - half)
+        computing = max(computing, alone - saved if data.has_batch_norm else whole - 2 * (1 - fraction) * saved)
+    if is_present and all(one.report.work for one in active):
+        computing = min(computing, max(one.report.work.seconds for one in active if one.report.work))
+    work = _describe_work(state, computing, fraction * batches)
+    is_sliced_loop = data.division == SLICES and not data.recipe.framework
+    return replace(work, all_reduces=max(work.all_reduces, batches)) if is_sliced_loop else work
+
+
+def _take_turns(state: RunState, report: Report, machines: Collection[int], alone: float) -> UpdateWork:
+    seconds = _time_machines(state, machines, alone)
+    turns = Dealer(pad_times(seconds), max(machines) + 1, may_accumulate(state, report)).deal()
+    computing = max(turns[machine] * own for machine, own in seconds.items())
+    work = _describe_work(state, computing, report.data.recipe.micro_batches * max(turns))
+    return costs.spread_over_cycle(work, sum(turns), report.data.steps_per_epoch)
