@@ -2,7 +2,7 @@
 
     python -m benchmarks.headline.gpu_pace      needs root and transformers
 
-Each repetition needs an idle machine for half an hour. Each finished run is a line of gpu-pace.jsonl, and is not
+Three repetitions need an idle machine for an hour. Each finished run is a line of gpu-pace.jsonl, and is not
 repeated. Delete that file on another machine, or after a change.
 """
 
@@ -33,20 +33,30 @@ from stretto.lab import Laboratory
 
 ONE_HOST: Final = "one host"
 ONE_MACHINE: Final = "one machine"
+FIXED: Final = "always shared"
 PLACES: Final = (ONE_HOST, GIGABIT, SLOW)
 _STEPS: Final = {"resnet18": 96, "resnet50": 64, "yolo": 48, "bert": 24, "gpt": 24, "lora": 32, "small": 192}
 _FEWER_STEPS: Final = {ONE_HOST: 3, GIGABIT: 6, SLOW: 16}
 """Without Stretto, all steps but the first are alike, so their number is divided by this."""
-_JOINED_STEPS: Final = {"resnet18": 240, "resnet50": 160, "yolo": 128, "bert": 80, "gpt": 128, "lora": 64, "small": 800}
+_JOINED_STEPS: Final = {"resnet18": 120, "resnet50": 80, "yolo": 80, "bert": 40, "gpt": 64, "lora": 40, "small": 500}
 """The run makes its choices before the steps that are timed."""
 _NETWORKS: Final = {ONE_HOST: "10gbit,200us", GIGABIT: "1gbit,2ms", SLOW: "100mbit,20ms"}
 _PATIENCE_SECONDS: Final = 600
 _LAUNCHERS: Final = {
     ALONE: (),
-    JOINED: ("-m", "stretto", "join", "--local=2", "--fastest", "--", sys.executable),
+    JOINED: ("-m", "stretto", "join", "--local=2", "--", sys.executable),
+    FIXED: ("-m", "stretto", "join", "--local=2", "--strategy=allreduce", "--", sys.executable),
     DDP: ("-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"),
 }
-_HEADERS: Final = ("training", *_LAUNCHERS, "speedup", "time over DDP's", "idle, joined", "idle, DDP", "exchange")
+_HEADERS: Final = (
+    "training",
+    *_LAUNCHERS,
+    "speedup",
+    "time over the best fixed choice",
+    "idle, joined",
+    "idle, DDP",
+    "exchange",
+)
 _COMMAND_HEADERS: Final = (
     "training",
     "place",
@@ -63,9 +73,10 @@ _ABOUT: Final = (
     "of [AdaptDL](https://github.com/petuum/adaptdl) (ResNet-18), [Lucid](https://github.com/S-Lab-System-Group/Lucid) "
     "(ResNet-50) and [Zeus](https://github.com/ml-energy/zeus) (BERT), and from "
     "[MiniMind](https://github.com/jingyaogong/minimind) (GPT). Those of YOLO and LoRA are estimates, and that of "
-    "the smallest model is made up. Each plans 2,000 steps and stops early. `stretto join` has `--fastest`. On the "
-    "links, DDP sends float16. The second half of the steps is timed, up to about half a minute. That is too short "
-    "to time the rare exchanges of local steps well."
+    "the smallest model is made up. Each plans 2,000 steps and stops early. `stretto join` has no options. "
+    "`always shared` names an all-reduce: exact on one host, and with 4 bits on the links, where DDP sends float16. "
+    "These two run only once. The best fixed choice is that all-reduce, or the script alone. The second half of the "
+    "steps is timed, up to about half a minute."
 )
 
 
@@ -109,7 +120,9 @@ def list_trials(repetitions: int) -> Iterator[Trial]:
             yield Trial(recipe, ALONE, ONE_HOST, steps // _FEWER_STEPS[ONE_HOST], repetition)
             for place in PLACES:
                 yield Trial(recipe, JOINED, place, _JOINED_STEPS[recipe], repetition)
-                yield Trial(recipe, DDP, place, max(3, steps // _FEWER_STEPS[place]), repetition)
+                if not repetition:
+                    yield Trial(recipe, FIXED, place, max(10, steps // _FEWER_STEPS[place]), repetition)
+                    yield Trial(recipe, DDP, place, max(3, steps // _FEWER_STEPS[place]), repetition)
 
 
 def _run_here(system: str, script: Sequence[str]) -> str:
@@ -122,7 +135,7 @@ def _run_here(system: str, script: Sequence[str]) -> str:
     return done.stdout + done.stderr
 
 
-def _run_joined(lab: Laboratory, script: Sequence[str]) -> str:
+def _run_joined(lab: Laboratory, system: str, script: Sequence[str]) -> str:
     deadline = time.monotonic() + _PATIENCE_SECONDS
 
     def watch() -> None:
@@ -130,7 +143,8 @@ def _run_joined(lab: Laboratory, script: Sequence[str]) -> str:
             raise ScriptFailed(f"stretto join has not ended in {_PATIENCE_SECONDS} s")
 
     command = ["--", sys.executable, *script]
-    return hosts.join(lab, [["--fastest", *command], command], watch, pause=0.2)
+    options = ["--strategy=allreduce(codec=scaled_int4)"] * (system == FIXED)
+    return hosts.join(lab, [[*options, *command], command], watch, pause=0.2)
 
 
 def _run_ranks(lab: Laboratory, script: Sequence[str]) -> str:
@@ -158,7 +172,6 @@ def _forecast(recipe: str) -> dict[str, float]:
             "-m",
             "stretto",
             "plan",
-            "--fastest",
             "--json=-",
             f"--steps={train_paced.PLANNED_STEPS}",
             "--",
@@ -177,7 +190,7 @@ def measure(trial: Trial) -> Pace:
     else:
         with Laboratory(2, **LINKS[trial.place]) as lab:
             begun = time.monotonic()
-            output = (_run_joined if trial.system == JOINED else _run_ranks)(lab, script)
+            output = _run_ranks(lab, script) if trial.system == DDP else _run_joined(lab, trial.system, script)
     seconds = time.monotonic() - begun
     print(f"{trial}\n{output}", flush=True)
     if not (found := re.findall(r"([\d.]+) ms per step, ([\d.]+) idle, ([\d.]+) s", output)):
@@ -206,7 +219,7 @@ def _describe(paces: Sequence[Pace], recipe: str, place: str) -> tuple[str, ...]
         train_paced.RECIPES[recipe].title,
         *(f"{own:,.0f}" for own in times.values()),
         f"{times[ALONE] / times[JOINED]:.2f}",
-        f"{times[JOINED] / times[DDP]:.2f}",
+        f"{times[JOINED] / min(times[ALONE], times[FIXED]):.2f}",
         *(f"{median(pace.idle for pace in runs[system]):.0%}" for system in (JOINED, DDP)),
         "; ".join(dict.fromkeys(pace.exchange for pace in runs[JOINED])),
     )

@@ -45,7 +45,7 @@ class LossVerdict(NamedTuple):
     least_samples: int = 1
     fills: Mapping[Any, Callable[[int, int, Any], Any]] | None = None
     whole_steps: frozenset[int] = frozenset()
-    pass_seconds: tuple[float, ...] = ()
+    pass_seconds: tuple[tuple[float, ...], ...] = ()
 
 
 class _Place(NamedTuple):

@@ -377,5 +377,5 @@ class LossCheck:
             fills=self._loop.list_fills() if is_filled else None,
             whole_steps=TESTED_STEPS,
             least_samples=LEAST_FOR_BATCH_NORM if found.has_batch_norm and not self._is_forced else 1,
-            pass_seconds=tuple(map(sum, zip(*found.pass_seconds.values(), strict=True))),
+            pass_seconds=tuple(found.pass_seconds.values()),
         )

@@ -92,7 +92,7 @@ class DataState(Message):
         read_ahead: the steps whose slices a loader cuts in advance.
         keeps_orders: whether its loaders shuffle with the script's own generator.
         has_batch_norm: whether the test of its loss has found one.
-        pass_seconds: of a forward and backward pass with a whole batch, and with half of it, if those were timed.
+        pass_seconds: for each timed backward pass of a step, with its forward pass: of a whole batch and of half.
     """
 
     fingerprints: dict[str, str] = field(default_factory=dict)
@@ -113,7 +113,7 @@ class DataState(Message):
     read_ahead: int = 0
     keeps_orders: bool = False
     has_batch_norm: bool = False
-    pass_seconds: tuple[float, ...] = ()
+    pass_seconds: tuple[tuple[float, ...], ...] = ()
 
     @property
     def slices_unknown_loss(self) -> bool:

@@ -161,6 +161,7 @@ class AssumedRun:
             rate=self._rate,
             latency=self._delay,
             steps_left=profile.steps,
+            last_step=data.recipe.last_step or data.recipe.steps,
             slices_batch_norm=data.has_batch_norm and self.division.shrinks_batches,
             is_slice_timed=bool(data.pass_seconds),
             suits_epochs=candidates.may_divide_epochs(data, self._machines),
@@ -169,7 +170,6 @@ class AssumedRun:
     def _follow_policy(self, measured: Measurements) -> Outcome:
         """Add up the phases of a run. If its length is unknown, only the last one counts."""
         profile = self._profile
-        recipe = profile.last.data.recipe
         way = None if profile.is_default else next(iter(measured.work), None)
         may_change_model = not profile.options.keeps_training
         allowed = Permissions(way=way, bits=profile.options.gradient_bits, may_change_model=may_change_model)
@@ -181,7 +181,7 @@ class AssumedRun:
         while step < end:
             in_epoch = candidates.count_steps_in_epoch(profile.first.data) + profile.first_step - step
             # A run does not get the forecast's --steps.
-            left = candidates.expect_steps_left(step, recipe.last_step or recipe.steps, in_epoch)
+            left = candidates.expect_steps_left(step, measured.last_step, in_epoch)
             before = decision.candidate.way
             has_spares = before == "alone" and step > profile.first_step
             now = replace(measured, step=step, steps_left=left, has_spares=has_spares)

@@ -171,6 +171,7 @@ class StepReduced(NamedTuple):
     all_reduces: int
     fraction: float
     steps: int = 1
+    was_early: bool = False
 
 
 class GradientsJudged(NamedTuple):
@@ -478,6 +479,7 @@ def _count_all_reduce(state: RunState, event: StepReduced) -> RunState:
         count = own.rounded_steps.get(own.bits, 0) + event.steps
         own = replace(own, rounded_steps=own.rounded_steps | {own.bits: count})
     own = replace(own, step=event.step, covered_steps=event.steps, all_reduces=event.all_reduces)
+    own = replace(own, late_sums=0 if event.was_early else own.late_sums + 1)
     # A step with several backward passes has several all-reduces, but lacks its samples only once.
     if event.fraction == 1 or event.step == own.short_step:
         return replace(state, all_reduce=own)

@@ -44,8 +44,8 @@ class StepTimes(Struct, frozen=True, kw_only=True):
     Attributes:
         whole: by machine, if it computes all of the step.
         timed_at: the step in which that was measured.
-        slowness: for machines that were far slower than another one, by what factor. It outlasts their scripts.
-        passes: of a forward and backward pass with a whole batch, and with half of it; empty if they were not timed.
+        slowness: for machines that were clearly slower than another one, by what factor. It outlasts their scripts.
+        passes: see ``pass_seconds`` in :class:`~stretto.hooks.messages.data.DataState`.
         shared: with all waits, in the latest windows.
         excess: of the ways that have run.
     """
@@ -53,7 +53,7 @@ class StepTimes(Struct, frozen=True, kw_only=True):
     whole: dict[int, float] = {}
     timed_at: int = 0
     slowness: dict[int, float] = {}
-    passes: tuple[float, ...] = ()
+    passes: tuple[tuple[float, ...], ...] = ()
     shared: tuple[float, ...] = ()
     window: Window = Window()
     excess: dict[Way, Excess] = {}

@@ -120,6 +120,7 @@ class AllReduceState(Struct, frozen=True, kw_only=True):
         bits: to which gradients are rounded; 0 until that is chosen.
         sizes, seconds: by bits, the bytes of the gradients, and the time of an all-reduce if that is estimated.
         least_bits: the fewest that the gradients tolerate.
+        late_sums: how many in a row have not overlapped a backward pass.
         rounded_steps: how many steps were rounded, by bits.
         obstacle: why the next round changes to local steps, or why an earlier one has. None again once it is gone.
         until: during local steps, the last step that had an all-reduce.
@@ -139,6 +140,7 @@ class AllReduceState(Struct, frozen=True, kw_only=True):
     sizes: dict[int, int] = {}
     seconds: dict[int, float] = {}
     least_bits: int = 0
+    late_sums: int = 0
     link: ProbedLink = ProbedLink()
     rounded_steps: dict[int, int] = {}
     obstacle: Reason | None = None

@@ -172,6 +172,7 @@ def _from_saved(value: Any) -> Any:
             "covered_steps": 1,
             "seconds": {},
             "least_bits": 0,
+            "late_sums": 0,
             "link": ProbedLink(),
             "usual_norm": 0.0,
             "suspects": {},

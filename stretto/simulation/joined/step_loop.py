@@ -104,7 +104,8 @@ class StepLoop:
         end_of_epoch = step + -step % self._size
         for later in range(step, min(step + self._read_ahead, end_of_epoch) + 1):
             if later not in self._loaded:
-                is_whole = self._has_first_batches or self._controller.orders.keeps_whole(later)
+                tests_loss = self._toy.has_batch_norm and not self._controller.syncs.has_synced
+                is_whole = self._has_first_batches or tests_loss or self._controller.orders.keeps_whole(later)
                 self._loaded[later] = None if is_whole else self._find_assignment(later)
 
     @property
@@ -295,7 +296,7 @@ class StepLoop:
             recipe=replace(self._recipe, turn_obstacle="the toy has changed") if has_obstacle else self._recipe,
             read_ahead=self._read_ahead,
             has_batch_norm=self._toy.has_batch_norm,
-            pass_seconds=(whole, max(0.5, self._toy.least_work) * whole) if is_timed else (),
+            pass_seconds=((whole, max(0.5, self._toy.least_work) * whole),) if is_timed else (),
         )
 
     def _save(self) -> None:

@@ -33,7 +33,7 @@ def draw_steady_run(seed, *, fastest):
     seconds = [step * rng.choice([1, 1, 1.3, 2]) for _ in range(rng.randint(2, 4))]
     recipe = rng.choice([LIGHT.recipe, LIGHT.recipe, TRAINER, replace(TRAINER, micro_batches=4)])
     toy = {"recipe": recipe, "least_work": rng.uniform(0, 1), "has_batch_norm": rng.random() < 0.3}
-    training = by_default(*seconds, steps=200, first_turn=60, fastest=fastest, is_probed=True, noise=0.04, **toy)
+    training = by_default(*seconds, steps=330, first_turn=60, fastest=fastest, is_probed=True, noise=0.04, **toy)
     return replace(training, rate=math.exp(rng.uniform(-3, 3)) * 1e6 / step)
 
 
@@ -60,9 +60,39 @@ def test_the_bandwidth_decides_the_choice_and_the_time(rate, way, bits, speedup)
     assert cluster.clock.now < 120 / speedup
 
 
-def test_batch_norm_whose_slices_cannot_be_timed_stays_whole_and_the_run_says_why():
-    cluster = run(by_default(0.4, 0.4, fastest=False, least_work=0.5, has_batch_norm=True, recipe=TRAINER))
+@pytest.mark.parametrize("faults", [(), (Fault(2.0, "crash", (1,)),)], ids=["calm", "crash"])
+def test_batch_norm_whose_slices_cannot_be_timed_stays_whole_and_the_run_says_why(faults):
+    cluster = run(by_default(0.4, 0.4, fastest=False, read_ahead=4, has_batch_norm=True, recipe=TRAINER), *faults)
     assert phases(cluster)[-1] == "alone" and "since slices would change its batch norm" in said(cluster)
+    later = {one for x in watch(cluster) for one in x.state.sharing.assignments if one.start}
+    assert min(one.start for one in later) == 3 and all(one.is_whole or len(one.workers) == 1 for one in later)
+
+
+def test_a_later_timing_of_whole_steps_changes_nothing():
+    training = by_default(0.3, 0.3, steps=330, planned_steps=700, fastest=False, least_work=0.0, is_probed=True)
+    cluster = run(training, rate=4e6, shared=replace(training.shared, sends_early=True))
+    assert phases(cluster)[-2:] == ["timing", "shared"]
+
+
+def test_a_spare_that_would_get_no_micro_batch_is_not_called():
+    training = by_default(3.0, 9.0, fastest=False, least_work=0.0, recipe=replace(TRAINER, micro_batches=2))
+    assert [one.way for one in list_choices(run(training))] == ["alone"]
+
+
+def test_a_quick_machine_that_replaces_a_slow_spare_is_called():
+    faults = Fault(0.6, "slow", (1,), pieces=12), Fault(50.0, "kill", (1,)), Fault(55.0, "replace", (1,))
+    cluster = run(by_default(0.5, 0.5, steps=340, fastest=False, least_work=0.0), *faults)
+    assert [one.way for one in list_choices(cluster)] == ["alone", "steps"]
+
+
+def test_a_crash_is_no_reason_for_turns():
+    cluster = run(by_default(0.4, 0.4, steps=100, least_work=0.0), Fault(10.0, "crash", (1,)))
+    assert set(history(cluster)) <= {"shared", "one"}
+
+
+def test_a_script_that_cannot_send_early_gets_fewer_bits_before_one_machine():
+    training = by_default(0.6, 0.6, steps=120, fastest=False, least_work=0.0, is_probed=True)
+    assert [(one.way, one.bits) for one in list_choices(run(training, rate=2e6))] == [("steps", 8), ("steps", 4)]
 
 
 def test_spares_are_named_at_once_with_what_fastest_would_gain():

@@ -10,16 +10,18 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from stretto.hooks.shared.reasons import Cause
 from stretto.hooks.shared.recipes import BATCHES, SLICES
 from stretto.hooks.shared.tiles import EXACT
 from stretto.joined.protocol import events
 from stretto.joined.protocol.divisions import measuring, step_times
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.policy import choice
+from stretto.joined.protocol.policy.constants import SHORT_RUN
 from stretto.joined.protocol.policy.values import LOCAL_STEPS, Candidate, DivisionDecision, Measurements, Permissions
 from stretto.joined.protocol.replicas import ReplicaState
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig, RunState
-from stretto.joined.protocol.status import Participant, Status
+from stretto.joined.protocol.status import Participant, Status, has_newcomer
 from stretto.joined.protocol.sync import link_monitor
 
 _TIMING_GROWTH: Final = 4
@@ -57,7 +59,7 @@ class RoundDecider:
         if is_regular or own.link.machines != len(self._statuses):
             return True
         if use.trainer is not None:
-            is_new = not (use.decision.seconds and own.sizes)
+            is_new = not (use.decision.seconds and own.sizes) or own.link.step < SHORT_RUN <= self._step
             return is_new or (not use.calls and self._decide(state)[2].candidate.way != "alone")
         may_recover = own.probe_step is not None and self._step >= own.probe_step
         is_due = step_times.is_surprising(use, is_cheap=is_cheap) or (is_cheap and may_recover)
@@ -93,10 +95,15 @@ class RoundDecider:
         use = state.use
         return _update(
             state,
+            times=replace(use.times, slowness={}) if self._has_new_spare(state) else use.times,
             takes_turns=use.takes_turns and can_take_turns and not config.keeps_training,
             is_undivided=use.is_undivided or not (state.has_begun or self._data.recipe.framework),
             chosen=use.chosen if any(one.machine == use.chosen for one in self._active) else None,
         )
+
+    def _has_new_spare(self, state: RunState) -> bool:
+        """It may get the number of a slow machine."""
+        return has_newcomer(self._statuses) and len(self._statuses) < state.sharing.machines
 
     def _has_choice(self, state: RunState) -> bool:
         own = state.all_reduce
@@ -114,12 +121,12 @@ class RoundDecider:
         return is_fresh and step_times.time_alone(state, use.times, self._active) > 0
 
     def _find_present(self, state: RunState) -> Candidate:
-        """Whole batches at the start are as good as one machine."""
+        """The first whole batches are as good as one machine, unless the run has changed its model before a resume."""
         use = state.use
-        is_at_start = use.needs_timing and all(one.is_whole for one in state.sharing.assignments[1:])
-        if use.trainer is not None or (is_at_start and not state.sharing.returned):
-            return Candidate()
         own = state.all_reduce
+        has_changed = own.deviation is not None and own.deviation.cause is Cause.SAVED
+        if use.trainer is not None or (use.needs_timing and not (use.decision.seconds or has_changed)):
+            return Candidate()
         return Candidate("turns" if use.takes_turns else "steps", LOCAL_STEPS if own.obstacle else own.bits or EXACT)
 
     def _decide(self, state: RunState) -> tuple[RunState, Measurements, DivisionDecision]:
@@ -138,7 +145,9 @@ class RoundDecider:
         present = self._find_present(state).way
         if present == "steps" and "steps" in measured.work and self._is_timing_due(state, is_leaving=way != present):
             return _update(state, needs_timing=True)
-        if way == "alone" and use.trainer is None and not self._can_stop_others(state):
+        # A script that is catching up first gets its chance, unless several share the steps too slowly without it.
+        must_wait = way == "turns" != present or (way == "alone" and len(self._active) == 1)
+        if must_wait and use.trainer is None and not self._is_settled(state):
             return _update(state, needs_timing=present == "alone")
         state = apply(state, events.DivisionDecided(decision))
         if way == "turns" != present:  # The speeds at slices say little about whole batches.
@@ -159,12 +168,11 @@ class RoundDecider:
         has_newcomer = any(one.machine not in times.whole for one in self._active)
         return self._step - times.timed_at > step_times.FRESH_STEPS and (is_leaving or is_rare or has_newcomer)
 
-    def _can_stop_others(self, state: RunState) -> bool:
-        """A script that is catching up first gets its chance, unless several share the steps without it."""
+    def _is_settled(self, state: RunState) -> bool:
         settled = (ReplicaState.ACTIVE, ReplicaState.SPARE)
         # A script that has failed since the last round is about to start again.
         running = [s for s in self._statuses if s.state != "failed" or state.of(s.machine).round == state.round]
-        return len(self._active) > 1 or all(state.of(status.machine).state in settled for status in running)
+        return all(state.of(status.machine).state in settled for status in running)
 
 
 def _update(state: RunState, **changes: Any) -> RunState:

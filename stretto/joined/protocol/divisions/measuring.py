@@ -4,17 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from msgspec.structs import replace
-
 from stretto.hooks.messages.data import DataState
 from stretto.hooks.shared.recipes import SLICES, TURNS
 from stretto.hooks.shared.shortcuts import SLICING, TURN_TAKING
 from stretto.joined.protocol.divisions import step_times
-from stretto.joined.protocol.divisions.balancing import find_workloads
+from stretto.joined.protocol.divisions.balancing import Balancer, find_workloads
 from stretto.joined.protocol.divisions.dealing import Dealer, complete_times, may_accumulate, pad_times
 from stretto.joined.protocol.policy import candidates, costs
 from stretto.joined.protocol.policy.values import Measurements, UpdateWork, Way
-from stretto.joined.protocol.run_state import RunConfig, RunState
+from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig, RunState
 from stretto.joined.protocol.status import Participant, Report, Status
 
 
@@ -53,6 +51,7 @@ def measure(
         rate=state.all_reduce.link.rate,
         latency=state.delay,
         step=step,
+        last_step=state.last_step or 0,
         steps_left=candidates.expect_steps_left(step, state.last_step, candidates.count_steps_in_epoch(data)),
         slices_batch_norm=data.has_batch_norm and data.division == SLICES,
         is_slice_timed=bool(state.use.times.passes) or present != "alone" or "steps" in state.use.times.excess,
@@ -69,9 +68,11 @@ def _time_machines(state: RunState, machines: Collection[int], alone: float) -> 
     return {machine: slow.get(machine, own) for machine, own in seconds.items()}
 
 
-def _describe_work(state: RunState, computing: float, passes: float) -> UpdateWork:
+def _describe_work(state: RunState, computing: float, micro_batches: float, all_reduces: int = 1) -> UpdateWork:
     own = state.all_reduce
-    return costs.describe_work(computing, passes, own.all_reduces, overlaps=own.link.overlaps)
+    all_reduces = max(all_reduces, own.all_reduces, len(state.use.times.passes))
+    overlaps = own.link.overlaps and own.late_sums < MIN_INTERVAL
+    return costs.describe_work(computing, micro_batches, all_reduces, overlaps=overlaps)
 
 
 def _share_step(
@@ -81,20 +82,22 @@ def _share_step(
     data = report.data
     batches = data.recipe.micro_batches
     fraction = find_workloads(data.recipe, data.division, len(machines))[1]
-    seconds = _time_machines(state, machines, alone).values()
-    fastest = min(seconds)
+    seconds = _time_machines(state, machines, alone)
+    fastest = min(seconds.values())
     repeated = min(fastest, report.parts.repeated) if report.parts and data.division != SLICES else 0.0
-    computing = max(repeated + fraction * (fastest - repeated), 1 / sum(1 / own for own in seconds))
+    slices = data.recipe.slices if data.division == SLICES else 1
+    balancer = Balancer(micro_batches=batches, slices=slices, machines=max(machines) + 1, is_synchronous=True)
+    parts = balancer.by_speeds(machines, {machine: 1 / own for machine, own in seconds.items()}, ())
+    computing = max(repeated + fraction * (fastest - repeated), *(parts[m] * own for m, own in seconds.items()))
     if data.division == SLICES and state.use.times.passes:
-        whole, half = (batches * own for own in state.use.times.passes)
+        whole, half = (batches * sum(own) for own in zip(*state.use.times.passes, strict=True))
         # Only half a batch was timed, and not its loading. With batch norm, nothing else is taken to shrink.
         saved = max(0.0, whole - half)
         computing = max(computing, alone - saved if data.has_batch_norm else whole - 2 * (1 - fraction) * saved)
     if is_present and all(one.report.work for one in active):
         computing = min(computing, max(one.report.work.seconds for one in active if one.report.work))
-    work = _describe_work(state, computing, fraction * batches)
     is_sliced_loop = data.division == SLICES and not data.recipe.framework
-    return replace(work, all_reduces=max(work.all_reduces, batches)) if is_sliced_loop else work
+    return _describe_work(state, computing, fraction * batches, batches if is_sliced_loop else 1)
 
 
 def _take_turns(state: RunState, report: Report, machines: Collection[int], alone: float) -> UpdateWork:

@@ -96,7 +96,7 @@ def time_alone(state: RunState, times: StepTimes, active: Sequence[Participant])
 def _find_slowness(times: StepTimes) -> dict[int, float]:
     fastest = min(times.whole.values(), default=0.0) + _NOISE_SECONDS
     factors = times.slowness | {machine: (own + _NOISE_SECONDS) / fastest for machine, own in times.whole.items()}
-    return {machine: factor for machine, factor in factors.items() if factor >= _FAR_SLOWER}
+    return {machine: factor for machine, factor in factors.items() if factor >= _CLEARLY}
 
 
 def _time_whole_step(report: Report) -> float:

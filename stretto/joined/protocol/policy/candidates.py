@@ -20,7 +20,7 @@ def list_candidates(measured: Measurements, allowed: Permissions) -> list[Candid
     all_bits = [allowed.bits] if allowed.bits else sorted(measured.sizes, reverse=True)
     found = [Candidate(way, bits) for way in sorted(ways) for bits in all_bits]
     if allowed.may_change_model and not allowed.bits:
-        awaits_turns = "turns" in measured.work and measured.step + measured.steps_left > SHORT_RUN
+        awaits_turns = "turns" in measured.work and not 0 < measured.last_step <= SHORT_RUN
         has_better = allowed.way is None and (awaits_turns or measured.suits_epochs)
         found += [Candidate(way, LOCAL_STEPS) for way in ways if way == "turns" or not has_better]
     return found if allowed.way else [Candidate(), *found]

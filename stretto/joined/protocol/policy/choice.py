@@ -91,7 +91,9 @@ def _repays(measured: Measurements, times: Mapping[Candidate, float], present: C
 
 
 def _find_gain_of_fastest(measured: Measurements, chosen: Candidate) -> float:
-    later = replace(measured, step=max(measured.step, constants.SHORT_RUN), steps_left=constants.LONG_RUN)
+    later = measured
+    if not 0 < measured.last_step <= constants.SHORT_RUN:
+        later = replace(measured, step=max(measured.step, constants.SHORT_RUN), steps_left=constants.LONG_RUN)
     times = _predict_all(later, Permissions(may_change_model=True))
     best = _find_best(later, times, chosen)
     return measured.alone / times[best] if best.needs_permission else 0.0

@@ -65,6 +65,7 @@ class Measurements(Struct, frozen=True, kw_only=True):
         work: for the other ways that the script supports.
         sizes: the bytes of the gradients, for each number of bits that their optimizer tolerates.
         rate: how many of these bytes all machines sum in a second.
+        last_step: 0 if it is not known.
         slices_batch_norm, is_slice_timed: whether shared steps would, and whether their ``computing`` is no guess.
         has_spares: whether the other machines have stopped their scripts.
         suits_epochs: whether divided epochs are better advice than local steps.
@@ -77,6 +78,7 @@ class Measurements(Struct, frozen=True, kw_only=True):
     latency: float = 0.0
     step: int = 0
     steps_left: int
+    last_step: int = 0
     slices_batch_norm: bool = False
     is_slice_timed: bool = True
     has_spares: bool = False

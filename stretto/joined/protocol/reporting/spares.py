@@ -5,7 +5,6 @@ from __future__ import annotations
 from stretto.hooks.messages.data import DataState
 from stretto.hooks.shared.reasons import Reason
 from stretto.joined.protocol.policy.candidates import may_divide_epochs
-from stretto.joined.protocol.policy.constants import SHORT_RUN
 from stretto.joined.protocol.policy.values import DivisionDecision
 from stretto.joined.protocol.reporting.reasons import since
 from stretto.joined.protocol.run_state import RunConfig
@@ -32,7 +31,7 @@ def describe_call(decision: DivisionDecision) -> str:
 
 def advise_sharing(data: DataState, config: RunConfig, decision: DivisionDecision) -> str:
     """Idle machines cost money."""
-    if (gain := decision.gain_of_fastest) and not 0 < data.recipe.steps <= SHORT_RUN:
+    if gain := decision.gain_of_fastest:
         return (
             f"With --fastest, a long run would be about {gain:.1f} times as fast, but train another model. To change "
             "to that, stop the run, and repeat its command with --resume --fastest"

@@ -271,6 +271,7 @@ def _count(state: RunState, verdict: contributions.Judgment) -> RunState:
         max(offer.all_reduces for offer in offers.values()),
         contributions.find_coverage(offers),
         max(offer.steps for offer in offers.values()),
+        all(offer.is_sent for offer in offers.values()),
     )
     return apply(state, *map(events.DeviationFound, reasons), *_compare_choices(state, step, offers), reduced)
 
