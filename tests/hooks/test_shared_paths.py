@@ -195,3 +195,18 @@ def test_reading_a_file_that_no_copy_has_written_does_not_resolve_its_path(run, 
     (tmp_path / "data").write_text("old")
     assert run(0, "save('model'); os.path.realpath = None") == "."
     assert run(0, "assert os.path.exists('data') and open('data').read() == 'old'") == "."
+
+
+@pytest.mark.parametrize("listing", ["os.listdir('.')", "__import__('glob').glob('*')", "next(os.walk('.'))[2]"])
+@pytest.mark.parametrize("saving", ["save({!r})", "save('../tmp'); os.rename('../tmp', {!r})"], ids=["save", "rename"])
+def test_a_script_that_prunes_by_a_listing_keeps_its_last_checkpoints(run, tmp_path, listing, saving):
+    prune = f"assert len(found := sorted({listing})) == 2; os.remove(found[0])"
+    lines = [f"paths.is_training = True; {saving.format('v1')}; os.remove('old')", saving.format("v2"), prune]
+    for left in run_in_each_order(run, tmp_path, [*lines, f"{saving.format('v3')}; {prune}"]):
+        assert left == {"v3": "new"}
+
+
+def test_a_copy_lists_the_data_that_it_has_left_to_another_one(run):
+    assert run(1, "paths.is_training = True; os.mkdir('data'); save('data/a')") == "."
+    assert run(0, "paths.is_training = True; assert os.listdir('data') == ['a']") == "."
+    assert run(0, "os.path.exists('data/a'); save('data/b'); assert len(os.listdir('data')) == 2") == "."

@@ -38,6 +38,8 @@ class Note:
         base: its size before any copy appended to it.
         hidden_below: a new log with fewer bytes exists only for its writers and readers.
         is_from_leader: whether a copy has written it while it led the training.
+        is_new: whether a copy has created it after its first step.
+        finders: those that were then told that it exists, and so may not write it.
     """
 
     name: str
@@ -51,6 +53,8 @@ class Note:
     base: int | None = None
     hidden_below: int = 0
     is_from_leader: bool = False
+    is_new: bool = False
+    finders: list[str] = field(default_factory=list)
 
     @property
     def path(self) -> Path:

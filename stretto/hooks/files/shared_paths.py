@@ -5,6 +5,7 @@
 3. Creating, renaming or deleting a path succeeds if another copy has done that already, and spares what that copy has
    saved there since.
 4. A copy that has no whole version of a log, as after a restart, appends to it only while it leads (``logs``).
+5. A folder lists the checkpoints that this copy has saved and kept, however far the others are (``listings``).
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from typing import Any, Final
 from ..intercept import points
 from ..intercept.patch import Function
 from ..shared.features import Feature
-from . import logs
+from . import listings, logs
 from .config import CACHES, SYSTEM_FOLDERS, SharingConfig
 from .notes import Note, Notes
 from .undo_log import resolve, walk_files
@@ -57,6 +58,7 @@ class SharedPaths:
         points.RENAME.set(Feature.SHARED_PATHS, partial(self._change, self._rename))
         points.EXISTS.set(Feature.SHARED_PATHS, self._exists)
         points.STAT.set(Feature.SHARED_PATHS, self._stat)
+        points.LISTDIR.set(Feature.SHARED_PATHS, self._list)
         points.OPEN.set(Feature.SHARED_PATHS, self._open)
         points.AUDIT.set(Feature.SHARED_PATHS, self._on_event)
 
@@ -159,7 +161,24 @@ class SharedPaths:
             )
 
     def _exists(self, proceed: Callable[..., bool], /, *args: Any, **kwargs: Any) -> bool:
-        return proceed(*args, **kwargs) and (not args or self._find_size(args[0], 0) is not None)
+        exists = proceed(*args, **kwargs) and (not args or self._find_size(args[0], 0) is not None)
+        if exists and args and self.is_training and (path := self._find_noted(args[0])) is not None:
+            with self._turn():
+                if (note := self._notes.read(path)).is_new and self._copy not in (*note.writers, *note.finders):
+                    note.finders.append(self._copy)
+                    self._notes.save(note)
+        return exists
+
+    def _list(self, proceed: Function, /, path: Any = None) -> Any:
+        found = proceed(path)
+        if not self.is_training or (folder := self._find_result(path or ".", follows_link=True)) is None:
+            return found
+        entries = {os.fsdecode(getattr(entry, "name", entry)): entry for entry in found}
+        with self._turn():
+            noted = filter(self._notes.may_have, entries)
+            hidden = listings.find_unlisted(self._notes, folder, noted, is_restart=self._config.is_restart)
+        kept = [x for name, x in entries.items() if name not in hidden and not name.startswith(".stretto-")]
+        return kept if isinstance(found, list) else listings.Entries(kept)
 
     def _stat(self, proceed: Function, /, path: Any, **kwargs: Any) -> Any:
         found = proceed(path, **kwargs)
@@ -213,6 +232,7 @@ class SharedPaths:
     def _choose_place(self, note: Note, *, must_show: bool = False) -> Path:
         note.replayed = [copy for copy in note.replayed if copy != self._copy] + [self._copy] * self.is_behind()
         note.is_from_leader |= self.is_training and self._notes.leads
+        note.is_new |= self.is_training and not os.path.lexists(note.path)
         return self._versions.choose_place(note, must_show=must_show)
 
     def _begin_anew(self, note: Note, *, must_show: bool = False) -> Path:
@@ -278,6 +298,7 @@ class SharedPaths:
 
     def _make_folder(self, perform: Callable[[], None], path: Path, *_: object) -> None:
         note = self._notes.read(path)
+        note.is_new |= self.is_training and not os.path.lexists(path)
         try:
             perform()
         except FileExistsError:
@@ -316,6 +337,8 @@ class SharedPaths:
         if source == target or not target.parent.is_dir() or (_is_folder(target) and source.is_file()):
             perform()
             return
+        with self._notes.editing(target) as note:
+            note.is_new |= self.is_training and not os.path.lexists(target)
         with self._notes.editing(source) as note:
             count = note.renames[self._copy] = note.renames.get(self._copy, 0) + 1
         is_repeat = any(note.renames[copy] >= count for copy in self._notes.find_others(note.renames))

@@ -178,6 +178,7 @@ EXISTS = Point(
     "os.path:exists", "os.path:isfile", "pathlib:Path.exists", "pathlib:Path.is_file", order=[Feature.SHARED_PATHS]
 )
 STAT = Point("os:stat", order=[Feature.SHARED_PATHS])
+LISTDIR = Point("os:listdir", "os:scandir", order=[Feature.SHARED_PATHS])
 MKDIR = Point("os:mkdir", order=[Feature.SHARED_PATHS])
 RENAME = Point("os:rename", "os:replace", order=[Feature.DRY_RUN, Feature.SHARED_PATHS])
 REMOVE = Point("os:remove", "os:unlink", "os:rmdir", order=[Feature.SHARED_PATHS])
