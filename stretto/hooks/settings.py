@@ -69,6 +69,7 @@ class Settings(Message):
         division: the run's, if that is fixed.
         fractions: of a shared step, until the run assigns them anew.
         all_reduces: whether shared steps begin by all-reducing their gradients.
+        begins_apart: whether a framework makes its first steps alone. A plain loop is told so at its first offer.
         store_port: on a machine of ``--local``, the port that replaces those of ``torch.distributed``; else 0.
         parent_has_optimizer: whether the process that has started this one had created an optimizer.
         kernels: the file of Stretto's compiled loops, if it has one.
@@ -89,6 +90,7 @@ class Settings(Message):
     division: str = ""
     fractions: tuple[float, ...] = ()
     all_reduces: bool = False
+    begins_apart: bool = False
     store_port: int = 0
     parent_has_optimizer: bool = False
     briefing: Briefing = field(default_factory=Briefing)

@@ -139,6 +139,14 @@ def own_gradients():
         optimizer.step()
 
 
+def sample_gradients():
+    """Opacus marks the parameters so."""
+    model, optimizer, loader = set_up()
+    next(model.parameters()).grad_sample = None
+    for x in loader:
+        update(optimizer, model(x), x[:, :1])
+
+
 def without_loader():
     model, optimizer, _ = set_up()
     for _ in range(20):

@@ -76,8 +76,9 @@ def test_slices_keep_the_weights_of_the_script_alone(run, loop, arguments):
     torch.testing.assert_close(ended.saved(0), ended.saved("alone"))
 
 
-def test_a_loop_that_sets_its_own_gradients_divides_its_epochs(run):
-    ended = run("own_gradients")
+@pytest.mark.parametrize("loop", ["own_gradients", "sample_gradients"])
+def test_a_loop_that_sets_its_own_gradients_divides_its_epochs(run, loop):
+    ended = run(loop, chooses=True)
     assert ended.code == 0 and "after 20 steps on each" in ended.said and ANOTHER_MODEL in ended.said
 
 
@@ -87,7 +88,7 @@ def test_a_loop_without_a_loader_takes_turns_and_does_not_start_again(run):
 
 
 def test_scripts_that_generate_different_data_divide_their_epochs(run):
-    ended = run("rollouts")
+    ended = run("rollouts", chooses=True)
     assert ended.code == 0 and "data of its own" in ended.said and ANOTHER_MODEL in ended.said
 
 

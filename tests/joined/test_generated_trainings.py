@@ -103,6 +103,14 @@ def test_a_training_that_one_machine_takes_over_is_that_of_the_script_alone(comp
 
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", SEEDS)
+def test_a_training_that_begins_apart_and_is_then_shared_is_that_of_the_script_alone(compare, seed, monkeypatch):
+    scripted_policy.share_if_possible(monkeypatch)
+    both = compare("--divide=auto", chooses=True, seed=seed, masks=False, failure="", epochs=5, last_step=24)
+    both.assert_equal()
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("seed", SEEDS)
 def test_a_loop_without_accumulation_keeps_its_training_by_default(compare, seed):
     both = compare("--divide=auto", seed=seed, **generated_scripts.draw_sliced(seed))
     assert "slice each batch" in both.said and "may change this training" not in both.said

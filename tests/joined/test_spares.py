@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader
 
 from stretto.joined.machine.disk import ThisDisk
 from stretto.joined.machine.spare_copies import SpareCopies
-from stretto.joined.protocol.divisions.deciding import RoundDecider
+from stretto.joined.protocol.divisions.shared_steps import SharedSteps
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 ALONE = "machine 0 trains alone"
@@ -113,17 +113,24 @@ def lightning(model, data, on_step, accumulate=1):
     fit(task, DataLoader(data, 32 // accumulate, shuffle=True))
 
 
-def train(loop, machine, *, is_random=False, fault="", saves=False, awaits_spare=False, noise=0.0, **arguments):
+def train(
+    loop, machine, *, is_random=False, fault="", saves=False, logs=False, awaits_spare=False, noise=0.0, **arguments
+):
     def on_step(step):
         if saves and step in (20, 50, 80):
             save_and_rotate(step, machine)
-        disturb(step, fault, machine)
+        if logs:
+            print(step, file=log, flush=True)
+            with open("appended.log", "a") as appended:
+                print(step, file=appended)
+        disturb(step + 65 * logs, fault, machine)
         if awaits_spare and machine == "1" and Path("called").exists():
             Path("restarted").touch()
         elif awaits_spare and machine == "0" and step > 52 and not Path("admitted").exists():
             wait_for("restarted")
             time.sleep(0.1)  # (a replay is quicker than that)
 
+    log = open("open.log", "w") if logs else None  # noqa: SIM115
     torch.manual_seed(0)
     middle = [nn.BatchNorm1d(8), nn.Dropout(0.2)] if is_random else []
     model = Model(nn.Linear(8, 8), *middle, nn.Tanh(), nn.Linear(8, 8))
@@ -138,17 +145,18 @@ def choose(monkeypatch):
     """Return a function that says from which step on one machine is faster, and from which one on sharing is."""
     plan = {"alone": 0, "shared": STEPS + 1}
 
-    def review(self, state, original=RoundDecider.review):
-        if state.use.calls:
-            Path("called" if state.use.trainer is not None else "admitted").touch()
-        return original(self, state)
+    def plan_round(*args, original=SharedSteps.plan):
+        planned = original(*args)
+        if planned.state.use.calls:
+            Path("called" if planned.state.use.trainer is not None else "admitted").touch()
+        return planned
 
     def fetch(self, source, original=SpareCopies._fetch):
         original(self, source)
         if self.latest is not None:
             Path("copied").touch()
 
-    monkeypatch.setattr(RoundDecider, "review", review)
+    monkeypatch.setattr(SharedSteps, "plan", plan_round)
     monkeypatch.setattr(SpareCopies, "_fetch", fetch)
     scripted_policy.follow(monkeypatch, lambda step: "alone" if plan["alone"] <= step < plan["shared"] else "steps")
     return plan.update
@@ -234,6 +242,20 @@ def test_the_spares_come_back_when_sharing_gets_faster(join, choose, large_model
     choose(shared=20)
     ended = compare(join, loop, awaits_spare=True, **arguments)
     assert ALONE in ended.said and "machine 1 has caught up" in ended.said and ended.has_one_model()
+
+
+def test_a_spare_that_comes_back_leaves_the_logs_of_a_restarted_trainer_whole(join, choose):
+    choose(shared=31)
+    said = compare(join, "plain", awaits_spare=True, logs=True, fault="script").said
+    steps = [str(step + 1) for step in range(STEPS)]
+    assert "has replayed" in said and "machine 1 has caught up" in said
+    assert Path("open.log").read_text().split() == steps and Path("appended.log").read_text().split() == 2 * steps
+
+
+@pytest.mark.parametrize("accumulate", [1, 2])
+@pytest.mark.parametrize("loop", ["trainer", "lightning"])
+def test_a_framework_that_stays_on_one_machine_keeps_its_bits(join, loop, accumulate):
+    assert ALONE in compare(join, loop, is_random=True, accumulate=accumulate).said
 
 
 @pytest.mark.sampled(1)

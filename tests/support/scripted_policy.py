@@ -3,7 +3,7 @@
 A test that only needs a division names it by an option. ``test_policy.py`` and the simulator test the choice.
 """
 
-from stretto.joined.protocol.divisions import step_times
+from stretto.joined.protocol.divisions import balancing, step_times
 from stretto.joined.protocol.policy import choice
 from stretto.joined.protocol.policy.values import Candidate, DivisionDecision
 from stretto.joined.protocol.sync import all_reduce
@@ -17,6 +17,7 @@ def follow(monkeypatch, find_way):
         return DivisionDecision(candidate=Candidate(way if way in measured.work else "alone"), seconds=measured.alone)
 
     monkeypatch.setattr(choice, "choose", choose)
+    monkeypatch.setattr(balancing, "_GAIN_SECONDS", 1e3)
     monkeypatch.setattr(step_times, "_NOISE_SECONDS", 1e3)
     monkeypatch.setattr(all_reduce, "_MAX_STEPS_ALONE", 9)
     monkeypatch.setattr(all_reduce, "_DELAYS_ALONE", 0)

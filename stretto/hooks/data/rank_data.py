@@ -212,6 +212,7 @@ class RankData:
             recipe=self._whole_recipe,
             keeps_orders=self.keeps_orders,
             read_ahead=self.slices.read_ahead,
+            is_alone=self.controller.training.is_alone and self.controller.all_reduce.is_enabled,
             has_batch_norm=self.slices.verdict.least_samples > 1,
             pass_seconds=self.slices.verdict.pass_seconds,
         )

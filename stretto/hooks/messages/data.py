@@ -91,6 +91,7 @@ class DataState(Message):
         division: the division by which the script trains.
         read_ahead: the steps whose slices a loader cuts in advance.
         keeps_orders: whether its loaders shuffle with the script's own generator.
+        is_alone: whether it computes all of each step, although it could all-reduce.
         has_batch_norm: whether the test of its loss has found one.
         pass_seconds: for each timed backward pass of a step, with its forward pass: of a whole batch and of half.
     """
@@ -112,6 +113,7 @@ class DataState(Message):
     recipe: Recipe = field(default_factory=Recipe)
     read_ahead: int = 0
     keeps_orders: bool = False
+    is_alone: bool = False
     has_batch_norm: bool = False
     pass_seconds: tuple[tuple[float, ...], ...] = ()
 

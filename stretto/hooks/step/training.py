@@ -76,6 +76,8 @@ class ScriptTraining:
             self.division = choose_later_division(self._division_of_run, recipe)
         else:
             self._change_division(self.wanted_division, has_told_length=has_told_length)
+            if recipe.framework and self._settings.begins_apart and self.division.is_in_lockstep:
+                self.set_alone(True, is_undivided=True)
 
     def end_first_steps(self, shown: Recipe, *, has_told_length: bool, lacks_loader: bool = False) -> None:
         """Choose the division by all that the script has shown. Call it before the first sync point."""

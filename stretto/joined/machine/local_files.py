@@ -51,6 +51,12 @@ class CopyFiles:
                 note.shown = note.shown and self._copy
                 self._notes.save(note)
 
+    def forget_earlier_copies(self) -> None:
+        """Call it if the files are rewound. This copy is then the only one, until it calls its spares."""
+        with self._locked():
+            for note in self._notes.read_all():
+                self._notes.save(Note(note.name))
+
     @property
     def has_collided(self) -> bool:
         """Whether the script has raised an error that another copy's files may have caused."""

@@ -134,7 +134,7 @@ class RunningScript:
         disabled = (*settings.disabled_shortcuts, *self._shortcuts.disabled)
         settings = replace(settings, shortcut_file=self._shortcuts.path, disabled_shortcuts=disabled)
         if self._is_dry_run:
-            settings = replace(settings, is_dry_run=True, fractions=(1.0,))
+            settings = replace(settings, is_dry_run=True, begins_apart=False, fractions=(1.0,))
         self._memory.reset_steps()
         if self._continuation is not None and (self._launch.machines == 1 or self.config.may_train_alone):
             resume = self._continuation.prepare(self.machine, self.config.options.seed, is_alone=self.briefing.is_alone)
@@ -143,12 +143,14 @@ class RunningScript:
             self._launch,
             self.machine,
             is_restart=self.briefing.has_begun and not self.is_rewound,
-            is_only_copy=self.is_rewound or self._launch.machines == 1,
+            is_only_copy=self._launch.machines == 1,
             is_dry_run=self._is_dry_run,
             may_start_again=self.config.options.divide == "auto" and not self.config.division,
         )
         sharing = self.undo_log.config.sharing
         self.files = None if sharing is None else CopyFiles(sharing, self._archive_if_in_doubt)
+        if self.files is not None and self.is_rewound:
+            self.files.forget_earlier_copies()
         self.set_leading(self._leads)
         self._command = Command(
             self._launch, replace(settings, kernels=native.loaded_path(), undo_log=self.undo_log.config)

@@ -489,6 +489,8 @@ class Machine:
             return
         elif not division_of(self._weights.config).allows_all_reduce:
             self.state = apply(self.state, events.AllReducesForgotten())
+        elif self.state.use.trainer is None and all(one.report.data.is_alone for one in participants):
+            self.state = apply(self.state, events.UseUpdated(MachineUse(is_apart=True, is_undivided=True)))
         if participants:
             limit = retries.find_discard_limit(self._weights.config, self.state, participants[0])
             self.state = apply(self.state, events.DiscardLimitSet(limit))

@@ -16,6 +16,7 @@ def settings_for(
         machine=machine,
         machines=config.machines,
         shares=config.shares,
+        begins_apart=config.may_train_alone and not briefing.has_begun,
         has_given_shares=config.has_given_shares,
         fills_shares=config.fills_shares,
         keeps_shuffle=config.keeps_shuffle,

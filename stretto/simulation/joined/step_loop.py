@@ -104,8 +104,7 @@ class StepLoop:
         end_of_epoch = step + -step % self._size
         for later in range(step, min(step + self._read_ahead, end_of_epoch) + 1):
             if later not in self._loaded:
-                tests_loss = self._toy.has_batch_norm and not self._controller.syncs.has_synced
-                is_whole = self._has_first_batches or tests_loss or self._controller.orders.keeps_whole(later)
+                is_whole = self._has_first_batches or self._controller.orders.keeps_whole(later)
                 self._loaded[later] = None if is_whole else self._find_assignment(later)
 
     @property
@@ -295,6 +294,7 @@ class StepLoop:
             division=self._controller.division.name,
             recipe=replace(self._recipe, turn_obstacle="the toy has changed") if has_obstacle else self._recipe,
             read_ahead=self._read_ahead,
+            is_alone=self._controller.training.is_alone and self._controller.all_reduce.is_enabled,
             has_batch_norm=self._toy.has_batch_norm,
             pass_seconds=((whole, max(0.5, self._toy.least_work) * whole),) if is_timed else (),
         )

@@ -47,7 +47,7 @@ def test_turns_that_prove_slow_end_and_the_run_takes_about_as_long_as_alone():
 
 @pytest.mark.slow
 def test_an_obstacle_ends_the_turns():
-    cluster = run(by_default(0.5, 0.5, first_turn=4, steps=100, obstacle_at=50, least_work=0.85, read_ahead=4))
+    cluster = run(by_default(0.5, 0.5, first_turn=4, steps=100, obstacle_at=50, least_work=0.8, read_ahead=4))
     assert history(cluster) == ["shared", (1, 1), "shared"] and set(count_batches(cluster)) == {1}
     assert "stop taking turns, since the toy has changed" in said(cluster)
 

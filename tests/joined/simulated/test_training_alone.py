@@ -115,7 +115,7 @@ def test_a_slow_leader_does_not_train_alone_because_a_restarted_machine_is_fast(
 
 
 def test_a_crashed_script_starts_again_before_the_choice():
-    assert trainer_of(run(by_default(TRAINER, (2.0, 0.2), steps=64, planned=LONG), Fault(4.0, "crash", (1,)))) == 1
+    assert trainer_of(run(by_default(TRAINER, (2.0, 0.2), steps=64, planned=LONG), Fault(4.8, "crash", (1,)))) == 1
 
 
 def test_local_steps_that_lose_end_in_one_machine():

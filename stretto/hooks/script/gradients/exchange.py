@@ -139,7 +139,18 @@ class GradientExchange:
             self._copies = EarlyCopies(tiled, grant, grants.own_summand, weight)
             self.is_sending = True
 
+    @property
+    def _is_before_division(self) -> bool:
+        """Whether the script makes its first steps alone, which must show whether an all-reduce would serve it."""
+        training = self._controller.training
+        return training.is_alone and training.machines > 1 and not self._controller.syncs.has_synced
+
+    def _note_reached(self, parameters: Sequence[Tensor]) -> None:
+        self._reduced = (self._reduced or set()) | {id(p) for p in parameters if p.grad is not None}
+
     def end_backward(self) -> None:
+        if self._is_before_division:
+            self._note_reached(parameters_of(self._optimizers))
         if self._copies is not None:
             self._copies.stop()
             self.is_sending = False
@@ -265,7 +276,7 @@ class GradientExchange:
             if has_moved_scheduler:
                 self._controller.orders.use_own_rates()
         if not answer.recompute:
-            self._reduced = (self._reduced or set()) | {id(p) for p in tiled.parameters if p.grad is not None}
+            self._note_reached(tiled.parameters)
         return answer
 
     def _has_samples(self, fraction: float) -> bool:
@@ -313,7 +324,8 @@ class GradientExchange:
     def check(self, optimizer: Optimizer) -> None:
         """After a step, check that the optimizer has used only gradients that the all-reduce reaches."""
         all_reduce = self._controller.all_reduce
-        if not all_reduce.is_enabled or all_reduce.skips_update or self._controller.training.is_alone:
+        stays_alone = self._controller.training.is_alone and not self._is_before_division
+        if not all_reduce.is_enabled or all_reduce.skips_update or stays_alone:
             return
         used = {id(p) for p in parameters_of([optimizer]) if p.grad is not None}
         # Opacus replaces .grad by what it makes of the gradients of single samples.

@@ -96,8 +96,7 @@ class Assigner:
         assignments = self.state.sharing.assignments
         coming = assignments[assignments.index(assignment_at(assignments, step + 1)) :]
         has_turns = any(assignment.turns for assignment in coming)
-        is_untouched = not self.state.round and self.ready[0].report.data.has_batch_norm  # (its loss was being tested)
-        if (use.is_undivided or is_untouched) and (wanted.is_whole or use.chosen is not None):
+        if use.is_undivided and (wanted.is_whole or use.chosen is not None):
             return 0
         are_whole = has_turns and all(assignment.turns or assignment.is_whole for assignment in coming)
         stays_whole = are_whole and (bool(wanted.turns) or len(wanted.workers) == 1)

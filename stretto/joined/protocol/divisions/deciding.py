@@ -121,13 +121,15 @@ class RoundDecider:
         return is_fresh and step_times.time_alone(state, use.times, self._active) > 0
 
     def _find_present(self, state: RunState) -> Candidate:
-        """The first whole batches are as good as one machine, unless the run has changed its model before a resume."""
+        """The first whole batches are as good as one machine. But a resumed run keeps slices that it cannot time."""
         use = state.use
         own = state.all_reduce
         has_changed = own.deviation is not None and own.deviation.cause is Cause.SAVED
+        has_changed &= not (use.times.passes or state.sharing.turns_since)
         if use.trainer is not None or (use.needs_timing and not (use.decision.seconds or has_changed)):
             return Candidate()
-        return Candidate("turns" if use.takes_turns else "steps", LOCAL_STEPS if own.obstacle else own.bits or EXACT)
+        has_turns = use.takes_turns or (state.sharing.has_turns and self._config.may_train_alone)
+        return Candidate("turns" if has_turns else "steps", LOCAL_STEPS if own.obstacle else own.bits or EXACT)
 
     def _decide(self, state: RunState) -> tuple[RunState, Measurements, DivisionDecision]:
         config = self._config

@@ -54,7 +54,7 @@ def measure(
         last_step=state.last_step or 0,
         steps_left=candidates.expect_steps_left(step, state.last_step, candidates.count_steps_in_epoch(data)),
         slices_batch_norm=data.has_batch_norm and data.division == SLICES,
-        is_slice_timed=bool(state.use.times.passes) or present != "alone" or "steps" in state.use.times.excess,
+        is_slice_timed=bool(state.use.times.passes) or present == "steps" or "steps" in state.use.times.excess,
         has_spares=state.use.trainer is not None,
         has_taken_turns=state.sharing.turns_since is not None,
         suits_epochs=candidates.may_divide_epochs(data, len(machines)),

@@ -143,9 +143,10 @@ class SharedSteps:
     def _continue_turns(self, state: RunState) -> RunState:
         """All scripts are new. A saved run knows only by its assignments that it takes turns."""
         sharing = broken_cycles.drop_cycle(state.sharing, state.global_step)
-        if TURN_TAKING in self._config.disabled_shortcuts:
+        if TURN_TAKING in self._config.disabled_shortcuts or self._config.keeps_training:
             sharing = broken_cycles.drop_turns(sharing)
-        use = replace(state.use, takes_turns=sharing.has_turns)
+        is_unsliced = self._config.keeps_training and state.sharing.has_turns and self.name != BATCHES
+        use = replace(state.use, takes_turns=sharing.has_turns, needs_timing=is_unsliced and state.use.trainer is None)
         return apply(state, events.SharingUpdated(sharing), events.UseUpdated(use))
 
     def _count_from(self, state: RunState, first: Participant) -> RunState:

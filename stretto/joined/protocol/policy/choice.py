@@ -69,7 +69,7 @@ def _find_margin(measured: Measurements, earlier: Candidate, later: Candidate, p
         margin = constants.FASTEST_GAIN
     elif measured.slices_batch_norm:
         margin = constants.BATCH_NORM_GAIN
-    return margin.stay if present.way in (later.way, "turns") else margin.begin
+    return margin.stay if present.way == later.way else margin.begin
 
 
 def _find_saving(

@@ -245,7 +245,8 @@ class Notices:
     def _describe_use(self, before: RunState, plan: Plan, config: RunConfig) -> None:
         use = plan.state.use
         may_name_turns = before.round > 0 or SLICING in config.disabled_shortcuts  # (else the first lines do)
-        if use.trainer is not None and before.use.trainer is None:
+        keeps_spares = use.decision.seconds and not (self._use.decision.seconds or use.calls_spares)  # (as on a resume)
+        if use.trainer is not None and (before.use.trainer is None or (keeps_spares and before.use.has_trained)):
             data = plan.participants[0].report.data
             machines = len(self._present or ())
             obstacle = None if use.decision.otherwise else _find_obstacle(data, config)

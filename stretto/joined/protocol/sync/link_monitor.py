@@ -71,7 +71,8 @@ class LinkMonitor:
         )
         allowed = Permissions(way="steps", may_change_model=not config.may_train_alone)
         first = choice.choose(measured, allowed, DivisionDecision(candidate=Candidate("steps"))).candidate
-        bits = min(first.bits, state.use.decision.candidate.bits) if machines > 1 else EXACT
+        decided = max(LEAST_BITS, state.use.decision.candidate.bits)  # (local steps wait for this new probe's round)
+        bits = min(first.bits, decided) if machines > 1 else EXACT
         return set_exchange(state, measured, Candidate("steps", bits))
 
     def limit_bits(self, state: RunState, offers: Offers) -> RunState:

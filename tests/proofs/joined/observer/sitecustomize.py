@@ -52,7 +52,7 @@ PLACES = {  # a module, a method, and how its arguments tell the numbers of the 
     "diffusers": (
         "diffusers.schedulers.scheduling_ddpm",
         "DDPMScheduler.add_noise",
-        lambda _, images, *rest: (images[:, 0, 0, 0] + 1) * 127.5,
+        lambda _, images, *rest: (images[:, 0, 0, 0].unique_consecutive() + 1) * 127.5,  # (outside the model)
     ),
     "latents": (
         "diffusers.models.autoencoders.autoencoder_kl",
@@ -72,7 +72,7 @@ PLACES = {  # a module, a method, and how its arguments tell the numbers of the 
         "SequenceTagger._prepare_tensors",
         lambda _, sentences: [sentence[0].text for sentence in sentences],
     ),
-    "lerobot": ("lerobot.policies.act.modeling_act", "ACTPolicy.forward", lambda _, batch: batch["index"]),
+    "lerobot": ("lerobot.policies.act.modeling_act", "ACT.forward", lambda _, batch: batch["index"]),
     "nnunet": (
         "nnunetv2.training.nnUNetTrainer.nnUNetTrainer",
         "nnUNetTrainer.train_step",
