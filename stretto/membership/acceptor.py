@@ -88,6 +88,9 @@ class Acceptor(MembershipState, ABC):
         if view.number < self.view.number or _takes_precedence(self.view, view):
             self._send(uid, Decide(self.view))
         elif view.number > self.view.number or _takes_precedence(view, self.view):
+            if view.leader == self.uid:  # Others have finished its proposal, and cannot reach those who join by it.
+                for newcomer in sorted({member.uid for member in view.members} & self._connected - self._member_uids):
+                    self._send(newcomer, Decide(view))
             self._install(view)
 
     def _install(self, view: View) -> None:

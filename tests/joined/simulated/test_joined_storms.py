@@ -135,7 +135,11 @@ def test_storms_find_a_newcomer_that_keeps_its_own_weights(monkeypatch):
     assert "different shared weights" in failure.why and len(failure.faults) <= 2
 
 
-@pytest.mark.parametrize("seed", [1535, 1857], ids=["newcomer lost in its first mean", "three machines, two batches"])
+@pytest.mark.parametrize(
+    "seed",
+    [38, 1535, 1857],
+    ids=["leader cut off while it admits", "newcomer lost in its first mean", "three machines, two batches"],
+)
 def test_rare_storms_of_shared_steps_violate_no_guarantee(seed):
     assert not run_seeds(range(seed, seed + 1), SHARED_STEPS, SimulationOptions("storm", 2, 4)).breaks
 
