@@ -224,7 +224,8 @@ class SharedSteps:
             return replace(use, trainer=use.chosen, has_trained=True, chosen=None)
         # A spare that has caught up and gets no work is stopped again, unless the next round would call it back.
         if assigned == {use.trainer} and (self._config.may_train_alone or len(ready) == 1):
-            return replace(use, has_trained=True, calls_spares=use.calls_spares and len(ready) == 1)
+            wants_all = has_admitted and self._config.machines > 1 and self._config.options.divide != "auto"
+            return replace(use, has_trained=True, calls_spares=(use.calls_spares or wants_all) and len(ready) == 1)
         return replace(use, trainer=None, has_trained=False, calls_spares=False) if assigned else use
 
     def _weigh(self, state: RunState, plan: Plan, machines: Sequence[int]) -> dict[int, float]:

@@ -44,7 +44,7 @@ FIXED_SECONDS: Final = 0.01
 """What the processes of a machine need to hand over even the smallest gradient."""
 CODEC_RATE: Final = 150e6
 """The bytes of 4-bit tiles that a slow CPU encodes, sums and decodes in a second."""
-MEMORY_RATE: Final = 2.5e9
+MEMORY_RATE: Final = 6e9
 """The bytes of all copies of ``--local`` that one of them adds up in a second."""
 BACKWARD: Final = 0.5
 """The part of a micro-batch's time in which gradients can travel."""

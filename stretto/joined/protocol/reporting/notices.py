@@ -256,7 +256,9 @@ class Notices:
             self._say(f"{line}. {advice}" if has_advice else line)
         elif use.calls_spares and not self._use.calls_spares:
             self._say(
-                "the spares start their scripts, to take turns" if use.takes_turns else describe_call(use.decision)
+                "the spares start their scripts, to take turns"
+                if use.takes_turns or config.options.divide == "turns"
+                else describe_call(use.decision)
             )
         elif may_name_turns and plan.state.sharing.has_turns and not self._has_named_turns:
             self._start = None
