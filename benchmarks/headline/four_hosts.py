@@ -35,10 +35,10 @@ class Trial(NamedTuple):
     slowdown: int
 
 
-_TRIALS: Final = {"resnet18-epochs": Trial(16, 1160, 8), "lora-4": Trial(4, 48, 8), "small": Trial(400, 5200, 1)}
+_TRIALS: Final = {"resnet18-epochs": Trial(16, 2500, 8), "lora-4": Trial(4, 48, 8), "small": Trial(400, 5200, 1)}
 _QUICK_TRIALS: Final = {"small": Trial(8, 20, 1)}
 _HOSTS: Final = 4
-_PATIENCE_SECONDS: Final = 1800
+_PATIENCE_SECONDS: Final = 3600
 _CHOICES: Final = r"slice each batch|share the micro-batches|from step [\d,]+ on, .*?(?:trains alone|take turns)"
 _MODELS: Final = r"(?:matches|differs? from) single-machine training|gradients were rounded|not that of one machine"
 _ABOUT: Final = (

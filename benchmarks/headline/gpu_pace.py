@@ -2,7 +2,7 @@
 
     python -m benchmarks.headline.gpu_pace      needs root and transformers
 
-Three repetitions need an idle machine for an hour. Each finished run is a line of gpu-pace.jsonl, and is not
+The first repetition needs an idle machine for half an hour. Each finished run is a line of gpu-pace.jsonl, and is not
 repeated. Delete that file on another machine, or after a change.
 """
 
@@ -75,7 +75,8 @@ _ABOUT: Final = (
     "[MiniMind](https://github.com/jingyaogong/minimind) (GPT). Those of YOLO and LoRA are estimates, and that of "
     "the smallest model is made up. Each plans 2,000 steps and stops early. `stretto join` has no options. "
     "`always shared` names an all-reduce: exact on one host, and with 4 bits on the links, where DDP sends float16. "
-    "These two run only once. The best fixed choice is that all-reduce, or the script alone. The second half of the "
+    "These two run only once, and for so few steps that the last round inflates the all-reduce. "
+    "The best fixed choice is that all-reduce, or the script alone. The second half of the "
     "steps is timed, up to about half a minute."
 )
 
@@ -200,7 +201,7 @@ def measure(trial: Trial) -> Pace:
     if alone := re.search(r"from step (\d+) on, machine .* trains alone", output):
         earlier = "" if exchange == "exact" else f"{exchange}, then "
         exchange = f"{earlier}{ONE_MACHINE} from step {alone[1]}"
-    printed = re.search(r"about ([\d.]+) times as fast", output)
+    printed = re.search(r"was about ([\d.]+) times as fast", output)
     forecast = _forecast(trial.recipe)[trial.place] if trial.system == JOINED else 0.0
     return Pace(
         trial, milliseconds, idle, exchange, seconds, loop_seconds, float(printed[1]) if printed else 0.0, forecast

@@ -144,7 +144,9 @@ class Stopwatch:
         model.state_dict()  # (if shared steps were local, this waits for an exchange)
         seconds, idle = self._read_clocks() - self._begun
         loop = time.perf_counter() - self._ends[1]
-        print(f"{1000 * seconds / self._timed:.1f} ms per step, {idle / seconds:.3f} idle, {loop:.2f} s after step 2")
+        print(
+            f"{1000 * seconds / self._timed:.1f} ms per step, {idle / seconds:.3f} idle, {loop:.2f} s after two steps"
+        )
 
 
 def _run_loop(model: Any, optimizer: LightOptimizer, stopwatch: Stopwatch, *, sends_float16: bool) -> None:

@@ -77,9 +77,11 @@ def test_the_speedups_and_the_models_follow_from_the_measurements() -> None:
     rows = re.findall(r"^\| (.*?) \| ([\d.]+). \| ([\d.]+). \| .* \| (.*) \|$", README.read_text("utf-8"), re.M)
     expected = set()
     for name, recipe in train_paced.RECIPES.items():
-        [alone], [joined], [ddp] = (gpu_pace.select(paces, name, system, GIGABIT) for system in (ALONE, JOINED, DDP))
-        model = "another" if "local" in joined.exchange else "nearly the same" if "bits" in joined.exchange else "same"
-        expected.add((recipe.title, *(f"{alone.milliseconds / x.milliseconds:.2f}" for x in (joined, ddp)), model))
+        alone, joined, ddp = (gpu_pace.select(paces, name, system, GIGABIT) for system in (ALONE, JOINED, DDP))
+        exchanges = " ".join(run.exchange for run in joined)
+        model = "another" if "local" in exchanges else "nearly the same" if "bits" in exchanges else "same"
+        usual, *others = (median(run.milliseconds for run in runs) for runs in (alone, joined, ddp))
+        expected.add((recipe.title, *(f"{usual / other:.2f}" for other in others), model))
     assert set(rows) == expected
 
 
@@ -103,8 +105,9 @@ def test_the_counts_of_public_programs_are_those_of_their_page() -> None:
     page = (README.parent / "docs/details/joined-programs.md").read_text(encoding="utf-8")
     kinds = "steps", "one machine", "epochs|nothing", "refused"
     counts = [len(re.findall(rf"` \S+ \| ({kind})\b", page)) for kind in kinds]
+    on_request = len(re.findall(r"one machine \| [^|]* \| steps", page))
     (line,) = re.findall(r".*public programs.*", README.read_text(encoding="utf-8"))
-    assert list(map(int, re.findall(r"\d+", line))) == [sum(counts), *counts] and "**fails**" not in page
+    assert list(map(int, re.findall(r"\d+", line))) == [sum(counts), *counts, on_request] and "**fails**" not in page
 
 
 def test_the_translation_has_the_same_code_links_and_numbers() -> None:

@@ -393,7 +393,7 @@ PROGRAMS = {
     "darts": Program("Darts", "darts", "python with_darts.py", tally="targets", shares_steps=True),
     "tabnet": Program("TabNet", "pytorch-tabnet", "python with_tabnet.py", shares_steps=True),
     "opacus": Program("Opacus", "opacus", "python with_opacus.py", refusal="divided twice", has_epochs=False),
-    "keras": Program("Keras", "keras", "python with_keras.py", tally="keras"),
+    "keras": Program("Keras", "keras", "python with_keras.py", tally="keras", shares_steps=True),
     "fastai": Program("fastai", "fastai", "python with_fastai.py"),
     "cyclegan": Program(
         "PyTorch-GAN's CycleGAN",

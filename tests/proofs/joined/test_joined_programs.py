@@ -14,7 +14,7 @@ import pytest
 from program_inputs import EPOCHS, FIRST_SAMPLE, SAMPLES, edit
 from program_recipes import ONE_MACHINE, division
 from program_results import RESULTS, RUNS, measure, recorded_alone
-from program_runs import PATIENCE, Machine, is_acceptable, joining, run_joined, split_epochs, tally
+from program_runs import PATIENCE, SHARE, Machine, is_acceptable, joining, run_joined, split_epochs, tally
 from programs import PROGRAMS, TRIED_WITH_EPOCHS
 from support.ssh_hosts import SshHosts, why_unavailable
 
@@ -49,7 +49,8 @@ def wait_until(condition, machines):
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_the_forecast_names_the_division_of_the_recorded_run(name, tmp_path):
     program = PROGRAMS[name]
-    joined = json.loads(RESULTS.read_text())[name]["joined"][""]
+    recorded = json.loads(RESULTS.read_text())[name]["joined"]
+    joined = recorded.get(SHARE, recorded[""])  # (whether one machine is faster depends on the clock)
     expected = division(recorded_alone(name), joined)
     # Without its length, a tiny training would be taken for a long one.
     options = "" if expected == "epochs" else f"--steps {recorded_alone(name)['steps']}"
