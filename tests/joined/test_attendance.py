@@ -9,6 +9,7 @@ from stretto.hooks.shared.assignments import Assignment
 from stretto.hooks.shared.recipes import BATCHES, SLICES, Recipe
 from stretto.joined.protocol import attendance
 from stretto.joined.protocol.divisions import division_of
+from stretto.joined.protocol.machine_use import MachineUse
 from stretto.joined.protocol.replicas import ReplicaProgress, ReplicaState
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.sharing import Sharing
@@ -74,3 +75,11 @@ def test_a_slow_leader_of_a_plain_loop_keeps_work_beside_a_script_that_has_resta
     division = division_of(RunConfig(options=Options(), machines=3, division=BATCHES))
     plan = division.plan(state, statuses, find_participants(statuses, state), {})
     assert bool(plan.state.sharing.assignments[-1].fraction_of(0)) == keeps_work
+
+
+@pytest.mark.parametrize(("restored", "waited", "awaited"), [(5, 1.0, [1]), (5, 31.0, []), (4, 1.0, [])])
+def test_a_resumed_trainer_waits_briefly_and_once_for_the_scripts_that_it_has_called(restored, waited, awaited):
+    state = RunState(round=5, restored_round=restored, use=MachineUse(trainer=0, calls_spares=True))
+    trainer = Status(label=0, machine=0, state="waiting", report=Report(steps=16), quiet_seconds=waited)
+    found = attendance.find_awaited([trainer, Status(label=1, machine=1, state="starting")], state)
+    assert [status.machine for status in found] == awaited

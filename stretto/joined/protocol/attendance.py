@@ -78,6 +78,8 @@ def can_catch_up(report: Report, global_step: int, state: RunState) -> bool:
 
 def find_awaited(statuses: Sequence[Status], state: RunState) -> list[Status]:
     """Return the machines without which no round begins. The first round waits for all, also after a resume."""
+    if starting := _find_resuming(statuses, state):
+        return starting
     has_begun = state.round > 0 and any(map(_was_in_round, statuses))
     states = ("stepping",) if has_begun else ("stepping", "starting")
     busy = [status for status in statuses if status.state in states and not (status.gradients or status.question)]
@@ -85,6 +87,15 @@ def find_awaited(statuses: Sequence[Status], state: RunState) -> list[Status]:
     if any(is_active(status, state) for status in statuses):
         return [status for status in awaited if not state.of(status.machine).is_behind]
     return awaited
+
+
+def _find_resuming(statuses: Sequence[Status], state: RunState) -> list[Status]:
+    """If a lone trainer resumes with an option for all machines, it gives their scripts a moment to start."""
+    if not state.use.calls_spares or state.round != state.restored_round:
+        return []
+    waits = (s.quiet_seconds for s in statuses if s.machine == state.use.trainer and s.report and not s.wants_round)
+    has_time = any(seconds < PATIENCE_SECONDS / 2 for seconds in waits)
+    return [status for status in statuses if status.state == "starting" and not status.question and has_time]
 
 
 def find_done(statuses: Sequence[Status]) -> set[int | None]:

@@ -104,8 +104,6 @@ class AllReduce:
             return max(1, lead + (_TIMED_STEPS if use.needs_timing and step < _SECONDS_ALONE else 0))
         if weights.config.may_train_alone and use.trainer is None and (state.round == 1 or not use.times.whole):
             return _TIMED_STEPS
-        if use.calls_spares and len(plan.participants) > 1:  # A spare may be about to catch up.
-            return _TIMED_STEPS
         is_alone = use.trainer is not None and not use.calls_spares
         if step and is_alone and plan.participants[0].report.data.recipe.ranks == 1:
             # Each round also waits for the spares' answers.
