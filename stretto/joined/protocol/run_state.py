@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from msgspec import Struct
 
 from stretto.hooks.messages.data import Probe
@@ -14,11 +12,10 @@ from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.ledger import Ledger
 from stretto.joined.protocol.machine_use import MachineUse
+from stretto.joined.protocol.policy.cadence import MIN_INTERVAL as MIN_INTERVAL
+from stretto.joined.protocol.policy.cadence import Cadence as Cadence
 from stretto.joined.protocol.replicas import ReplicaProgress
 from stretto.joined.protocol.sharing import AllReduceState, Sharing
-
-MIN_INTERVAL: Final = 16
-"""The fewest steps between two outer steps of the default strategy; see ``Steady``."""
 
 
 class RunConfig(Struct, kw_only=True):
@@ -80,26 +77,6 @@ class RunConfig(Struct, kw_only=True):
 
     def share_of(self, machine: int) -> int:
         return self.shares[machine] if machine < len(self.shares) else min(self.shares, default=1)
-
-
-class Cadence(Struct, frozen=True):
-    """Each weight is exchanged once in ``interval`` steps, which have ``parts`` rounds.
-
-    With one part, the scripts wait for the result. Otherwise they train on, and get the result one round later.
-    """
-
-    interval: int = MIN_INTERVAL
-    parts: int = 1
-
-    @property
-    def stride(self) -> int:
-        """The steps between two rounds."""
-        return self.interval // self.parts
-
-    @property
-    def is_short(self) -> bool:
-        """Whether the interval is too short for an outer step, so that the rounds take the plain mean."""
-        return self.interval < MIN_INTERVAL
 
 
 class RunState(Struct, frozen=True, kw_only=True):

@@ -6,9 +6,8 @@ from msgspec.structs import replace
 
 from stretto.hooks.shared.cycles import COMMON_STEPS, LEAST_STEPS
 from stretto.hooks.shared.tiles import BUCKETS, EXACT
-from stretto.joined.protocol.policy import constants
+from stretto.joined.protocol.policy import cadence, constants
 from stretto.joined.protocol.policy.values import LEAST_BITS, Candidate, Measurements, UpdateWork
-from stretto.joined.protocol.sync import cadence
 
 
 def predict(measured: Measurements, candidate: Candidate) -> float:
@@ -41,7 +40,7 @@ def _time_local_step(measured: Measurements, computing: float, steps: int) -> fl
         delays=cadence.delays_of_round(measured.latency),
         copies=weights * constants.COPY_SECONDS,
     )
-    return costs.of_step(cadence.choose(costs, steps=steps, fragments=cadence.FRAGMENTS))
+    return costs.of_step(cadence.choose(costs, steps=steps))
 
 
 def describe_work(computing: float, micro_batches: float, all_reduces: int, *, overlaps: bool = True) -> UpdateWork:
