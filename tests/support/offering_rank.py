@@ -59,7 +59,7 @@ class OfferingRank:
         grant = Grant(offer.global_step, offer.ordinal, frozenset({0})) if self._is_local else None
         if offer.grant:
             return Proceed(factor=1.0, grant=grant)
-        for bucket in () if offer.overlap else reversed(range(len(offer.tiles[0]))):
+        for bucket in () if offer.is_sent else reversed(range(len(offer.tiles[0]))):
             obey(WriteGradients(0, self._precision, bucket), self._memory)
             self.written.append(bucket)
         if not offer.is_early:
