@@ -69,7 +69,7 @@ class _WatchedModel(Model):
         rows = [row for block in self.blocks_of(exchange.fragments) if (row := slots.index(block.slot)) < COUNTING]
         if exchange.share and rows and not exchange.is_exact:
             own = np.array([self.slots[slots[row]].numpy() for row in rows])
-            self.observer.before_exchange(name, rows, own - before[rows])
+            self.observer.before_exchange(name, rows, own - before[rows], exchange.share)
         members = set(self._agent.members.uids)
         is_together = super().exchange(exchange)
         if exchange.is_exact:

@@ -49,6 +49,8 @@ class Observer:
         self.has_begun_anew = False
         self.has_dropped_run = False
         self._by_machine: dict[str, list[Snapshot]] = {}
+        self._shares: dict[tuple[int, int], dict[str, tuple[float, bool]]] = {}
+        """By round, tensor and machine: its share of the mean, and whether its update has any step."""
         self._sent = np.zeros((COUNTING, training.cells), bool)
 
     def on_new_start(self, machines: int) -> None:
@@ -111,9 +113,11 @@ class Observer:
                 if abs(by_step.setdefault(step, weights) - weights).max() > ROUNDING:
                     raise InvariantError(f"the scripts take their turns of step {step} with different weights")
 
-    def before_exchange(self, name: str, rows: list[int], update: NDArray[np.float32]) -> None:
+    def before_exchange(self, name: str, rows: list[int], update: NDArray[np.float32], share: float) -> None:
         """An update of these tensors consists of whole steps, none of which was sent before."""
         has_step = update > 0.5
+        for row, steps in zip(rows, has_step, strict=True):
+            self._shares.setdefault((self._by_machine[name][-1].state.round, row), {})[name] = share, steps.any()
         if not (abs(update - has_step) < ROUNDING).all():
             raise InvariantError(f"{name} sends an update that is no sum of steps")
         if (again := (has_step & self._sent[rows]).any(0)).any():
@@ -130,14 +134,22 @@ class Observer:
         changed = abs(after[:COUNTING] - before[:COUNTING]) > ROUNDING
         if (wrong := (changed & ~(self._sent & (abs(before[:COUNTING]) < ROUNDING))).any(0)).any():
             raise InvariantError(f"the shared weights of {name} count {self.steps[wrong.argmax()]} wrongly")
-        may_lack_turns = self.training.saves_every and self.snapshots[-1].state.sharing.turns_since
         uneven = []
         for row in np.flatnonzero(changed.any(1)):
             weights = {self.steps[cell].machine: float(after[row, cell]) for cell in np.flatnonzero(changed[row])}
-            if not (0 if may_lack_turns else 1 - ROUNDING) <= sum(weights.values()) <= 1 + ROUNDING:
+            lacking = self._find_share_without_turn(name, int(row))
+            if abs(sum(weights.values()) + lacking - 1) > ROUNDING and not (lacking and lost):
                 uneven.append(weights)
         if len(uneven) > (lost if self.training.is_large else 0):
             raise InvariantError(f"{name} takes a mean in which the machines have the weights {uneven[-1]}")
+
+    def _find_share_without_turn(self, name: str, row: int) -> float:
+        """A save inside a cycle may come before a machine's turn. That machine counts with an empty update."""
+        state = self._by_machine[name][-1].state
+        if not (self.training.saves_every and state.sharing.turns_since):
+            return 0.0
+        shares = self._shares.get((state.round, row), {}).values()
+        return sum(share for share, has_step in shares if not has_step) / (sum(share for share, _ in shares) or 1)
 
     def after_exact_exchange(self, name: str, before: NDArray[np.float32], after: NDArray[np.float32]) -> None:
         """Scripts that all-reduce their gradients all send the same steps. The earlier ones stay as they are."""
