@@ -136,9 +136,7 @@ class GradientReducer:
     def _leave_out(self, verdict: contributions.Judgment) -> None:
         for machine in verdict.faulty:
             if machine in verdict.counted:
-                raise contributions.unchecked_suspect(
-                    machine, "far larger than the others, or not finite, in most recent steps"
-                )
+                raise contributions.unchecked_suspect(machine, "huge or not finite in most recent steps")
             self._dismiss(machine, because(Cause.WRONG_GRADIENTS))
 
     def _dismiss_other_precision(self, state: RunState, waiting: Offers) -> bool:
