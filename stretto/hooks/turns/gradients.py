@@ -16,6 +16,7 @@ from ..script.gradients.tiled import parameters_of
 from ..script.rank import Rank
 from ..shared.features import Feature
 from ..step.controller import StepController
+from .clips import RepeatedClips
 from .earlier_sum import EarlierSum
 
 
@@ -28,11 +29,14 @@ class TurnGradients:
         self._latest: list[tuple[Tensor, Tensor]] = []  # An idle step shows them, since a loop may log their norm.
         self._sum = EarlierSum()
         self._summed_step = 0
-        self._norm: Tensor | None = None
+        self._clips = RepeatedClips()
         self._has_bypassed_scaler = False
 
-    def install(self) -> None:
+    def watch(self) -> None:
+        """Call it before the first step, so that the first idle one has norms to show."""
         points.CLIP_NORM.set(Feature.TURN_TAKING, self._clip_norm)
+
+    def install(self) -> None:
         points.CLIP_VALUE.set(Feature.TURN_TAKING, self._call_if_updating)
         points.UNSCALE.set(Feature.TURN_TAKING, self._call_if_updating)
         points.SCALER_STEP.set(Feature.TURN_TAKING, self._step_scaler)
@@ -41,6 +45,7 @@ class TurnGradients:
     def begin_computing(self) -> None:
         """Free the memory that the step needs."""
         self._latest = []
+        self._clips.restart()
         if (turn := self._controller.orders.turn) is None or not turn.earlier:
             self._sum = EarlierSum()
 
@@ -60,6 +65,7 @@ class TurnGradients:
         for p, gradient in self._latest:
             if p.grad is None and p.requires_grad:
                 p.grad = gradient
+        self._clips.undo()
 
     def compute(self, proceed: Function, /, *args: Any, **kwargs: Any) -> None:
         """Make a backward pass. If the cycle's update comes later, keep the gradients from ``zero_grad()``."""
@@ -82,11 +88,14 @@ class TurnGradients:
     def _call_if_updating(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
         return None if self._controller.all_reduce.skips_update else proceed(*args, **kwargs)
 
-    def _clip_norm(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
+    def _clip_norm(self, proceed: Function, /, parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> Any:
+        parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+        step = self._controller.counter.current_step
         if self._controller.all_reduce.skips_update:
-            return torch.zeros(()) if self._norm is None else self._norm.clone()
-        self._norm = proceed(*args, **kwargs)
-        return self._norm
+            return self._clips.repeat(step, parameters if self._controller.work.is_idle else [])
+        norm = proceed(parameters, max_norm, *args, **kwargs)
+        self._clips.record(step, parameters, norm, max_norm)
+        return norm
 
     def _step_scaler(self, proceed: Function, scaler: Any, /, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         self._has_bypassed_scaler = self._controller.all_reduce.skips_update

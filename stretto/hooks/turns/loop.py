@@ -29,7 +29,7 @@ class TurnLoop:
         self._data = data
         self._controller = data.controller
         self._optimizers = IdleOptimizers(rank, data.controller)
-        gradients = TurnGradients(rank, data.controller)
+        gradients = self._gradients = TurnGradients(rank, data.controller)
         self._with_loader = TurnsWithLoader(data, gradients, say, is_forced=is_forced)
         self._without_loader = TurnsWithoutLoader(rank, data, gradients, say)
 
@@ -37,6 +37,7 @@ class TurnLoop:
         """Set the handlers that watch the loop. The others wait until the run has turns."""
         self._data.loading.wrap = self._with_loader.wrap
         self._data.find_turn_obstacle = self._find_obstacle
+        self._gradients.watch()
         points.BATCH.set(Feature.TURN_TAKING, self._with_loader.on_batch)
         points.BACKWARD.set(Feature.TURN_TAKING, self._backward)
         points.BEFORE_UPDATE.set(Feature.TURN_TAKING, self._before_update)

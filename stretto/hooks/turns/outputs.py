@@ -6,8 +6,9 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
-from weakref import WeakValueDictionary, ref
+from weakref import WeakSet, WeakValueDictionary, ref
 
 import torch
 from torch import Tensor, nn
@@ -22,6 +23,7 @@ from ..shared.torch_internals import NormBase
 from ..shared.unrecorded import unrecorded
 from .kept import Kept
 from .memory import ModelMemory
+from .unread import UnreadOutputs, may_leave_out
 
 _BYTES_ON_DEVICE: Final = 1 << 22
 _SAMPLED: Final = 61
@@ -55,6 +57,7 @@ class TurnOutputs:
         self._calls_without_gradients = 0
         self._script_writes = False
         self._returned = WeakValueDictionary[int, Tensor]()  # The outputs with a graph that the script still has.
+        self._fully_read = WeakSet[nn.Module]()  # The loop reads their large outputs too.
         self.parking = Parking(_BYTES_ON_DEVICE)
         self.memory = ModelMemory()
         self._has_repeated = False
@@ -97,11 +100,13 @@ class TurnOutputs:
         samples = _sample_inputs(call)
         with self.memory.watching(module, call):
             outputs = call.make()
-        result = _Result(
-            samples,
-            Kept(outputs, is_known_to_write=self._script_writes, parking=self.parking),
-            GeneratorStates(without_cpu=self._streams.keeps_orders),
+        kept = Kept(
+            outputs,
+            is_known_to_write=self._script_writes,
+            parking=self.parking,
+            leaves_out=lambda x: module not in self._fully_read and may_leave_out(x, outputs),
         )
+        result = _Result(samples, kept, GeneratorStates(without_cpu=self._streams.keeps_orders))
         _watch_graph(outputs, ref(result))
         self._returned.update({id(x): x for x in list_tensors(outputs) if x.grad_fn is not None})
         self._results.setdefault(key, []).append(result)
@@ -114,7 +119,14 @@ class TurnOutputs:
         if found and self._fits(result := found.popleft(), call) and module not in self.memory.counting:
             self._has_repeated |= call.has_gradients
             result.generators.restore()
-            return result.outputs.repeat()
+            return UnreadOutputs(call, partial(self._compute_unread, module, call)).fill(result.outputs.repeat())
+        return self._compute(module, call)
+
+    def _compute_unread(self, module: nn.Module, call: Call) -> Any:
+        self._fully_read.add(module)
+        return self._compute(module, call)
+
+    def _compute(self, module: nn.Module, call: Call) -> Any:
         self.make_room()
         with keeping_statistics(module):
             return call.make()

@@ -1,0 +1,65 @@
+"""Lets a step without an update show the gradient norms of the last update, before and after each clipping."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from ..intercept.tensors import peek_gradient
+from ..shared.torch_internals import multiply_all
+
+_EPSILON: Final = 1e-6
+"""``clip_grad_norm_()`` adds it to the norm."""
+
+
+class RepeatedClips:
+    """The calls of ``clip_grad_norm_()`` in the latest step with an update."""
+
+    def __init__(self) -> None:
+        self._calls: list[tuple[Tensor, float]] = []  # Each has its norm and its limit.
+        self._recorded_step = self._repeated_step = 0
+        self._repeated = 0
+        self._applied: list[tuple[Sequence[Tensor], Tensor, float]] = []
+
+    def restart(self) -> None:
+        """Call it before new gradients are computed."""
+        self._applied = []
+
+    def record(self, step: int, parameters: Sequence[Tensor], norm: Tensor, limit: float) -> None:
+        if step != self._recorded_step:
+            self._recorded_step = step
+            self._calls = []
+            self._applied = []
+        self._calls.append((norm.detach().clone(), limit))
+        self._applied.append((parameters, *self._calls[-1]))
+
+    def repeat(self, step: int, parameters: Sequence[Tensor]) -> Tensor:
+        """Clip these parameters as the same call has, and return its norm."""
+        self._repeated = self._repeated + 1 if step == self._repeated_step else 0
+        self._repeated_step = step
+        if not self._calls:
+            return torch.zeros(())
+        norm, limit = self._calls[self._repeated % len(self._calls)]
+        _scale(parameters, _find_factor(norm, limit))
+        self._applied.append((parameters, norm, limit))
+        return norm.clone()
+
+    def undo(self) -> None:
+        """Give the gradients that an idle step shows the size that they had before the clipping."""
+        while self._applied:
+            parameters, norm, limit = self._applied.pop()
+            _scale(parameters, 1 / _find_factor(norm, limit))
+
+
+def _find_factor(norm: Tensor, limit: float) -> float:
+    factor = float(limit) / (float(norm) + _EPSILON)
+    return factor if 0 < factor < 1 else 1.0
+
+
+@torch.no_grad()
+def _scale(parameters: Sequence[Tensor], factor: float) -> None:
+    if factor != 1:
+        multiply_all([x for x in map(peek_gradient, parameters) if x is not None], factor)
