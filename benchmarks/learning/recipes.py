@@ -1,7 +1,7 @@
 """Ordinary trainings for one machine, which know nothing of Stretto.
 
 The optimizers, their rates and their schedules are those of public recipes; ``tuned.py`` has the best rates. Models,
-batches and epochs are cut down so that a training takes about a minute of one core, or less.
+batches and epochs are cut down so that a training takes a few minutes of one core, or less.
 """
 
 from __future__ import annotations
@@ -107,14 +107,14 @@ def _questions(folder: Path) -> tuple[Split, Split]:
     tokenizer = BertTokenizer.from_pretrained(_BERT)
 
     def split(name: str) -> Split:
-        texts, labels = _read_questions(folder, name)
+        texts, labels = read_questions(folder, name)
         tokens = tokenizer(texts, padding="max_length", truncation=True, max_length=16, return_tensors="pt")
         return tokens.input_ids, labels
 
     return split("train"), split("test")
 
 
-def _read_questions(folder: Path, name: str) -> tuple[list[str], Tensor]:
+def read_questions(folder: Path, name: str) -> tuple[list[str], Tensor]:
     with (folder / "banking77" / f"{name}.csv").open(encoding="utf-8", newline="") as file:
         texts, labels = zip(*list(csv.reader(file))[1:], strict=True)
     return list(texts), torch.tensor([*map(sorted(set(labels)).index, labels)])
@@ -428,7 +428,7 @@ def bag(folder: Path) -> Training:
         return numbers + [0] * (32 - len(numbers))
 
     def split(name: str) -> Split:
-        texts, labels = _read_questions(folder, name)
+        texts, labels = read_questions(folder, name)
         return torch.tensor([*map(encode, texts)]), labels
 
     table = nn.EmbeddingBag(8192, 32, padding_idx=0)
@@ -437,8 +437,47 @@ def bag(folder: Path) -> Training:
     return Training(model, [Adam(model.parameters(), 0.01, fused=True)], (split("train"), split("test")), 32, 4)
 
 
+def wide_cnn(folder: Path) -> Training:
+    """CNN with batch norm and steps as long as a GPU's: SGD with momentum and a cosine schedule"""
+    model = nn.Sequential()
+    for inputs, outputs, stride in (1, 48, 1), (48, 96, 2), (96, 96, 1), (96, 128, 2):
+        model.extend([nn.Conv2d(inputs, outputs, 3, stride, 1, bias=False), nn.BatchNorm2d(outputs), nn.ReLU()])
+    model.extend([nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(128, 10)])
+    optimizer = SGD(model.parameters(), 0.03, 0.9, weight_decay=5e-4)
+    return Training(model, [optimizer], _clothes(folder, 60000, 10000), 64, 4, _cosine)
+
+
+def high_momentum(folder: Path) -> Training:
+    """The same with a momentum of 0.99, and a tenth of the rate"""
+    training = wide_cnn(folder)
+    training.optimizers = [SGD(training.model.parameters(), 0.003, 0.99, weight_decay=5e-4)]
+    return training
+
+
+def wide_gpt(folder: Path) -> Training:
+    """GPT with steps as long as a GPU's: AdamW with warm-up, a cosine schedule and clipping"""
+
+    def schedule(step: int, steps: int) -> float:
+        return min((step + 1) / 50, _cosine(step, steps))
+
+    model = _Gpt(192)
+    optimizer = AdamW(model.parameters(), 0.002, (0.9, 0.99), fused=True)
+    return Training(model, [optimizer], _plays(folder), 16, 2, schedule, max_norm=1)
+
+
+def large_batch(folder: Path) -> Training:
+    """A narrow GPT whose batches are so large that their gradients have little noise"""
+    training = wide_gpt(folder)
+    training.model = _Gpt(24)
+    training.optimizers = [AdamW(training.model.parameters(), 0.006, (0.9, 0.99), fused=True)]
+    training.batch_size = 256
+    training.epochs = 20
+    return training
+
+
 _NETWORKS: Final = (bert, lstm, batch_norm, muon, lora, gpt, adadelta, vae, policy, post_norm, muon_regression)
 _TABLES: Final = (sparse_tables, dense_tables, word2vec, bag, tabular)
+_TIMED: Final = (wide_cnn, high_momentum, wide_gpt, large_batch)
 RECIPES: Final[dict[str, Callable[[Path], Training]]] = {
-    make.__name__: make for make in (*_NETWORKS, long_cnn, plain_sgd, *_TABLES)
+    make.__name__: make for make in (*_NETWORKS, long_cnn, plain_sgd, *_TABLES, *_TIMED)
 }

@@ -1,0 +1,246 @@
+"""Measures how soon two hosts reach the held-out loss of the script alone, with real models and real data.
+
+    python -m benchmarks.headline.time_to_loss --data FOLDER      needs root, transformers and peft
+
+The folder holds fashion-mnist/, shakespeare/ and banking77/. Each seed needs an idle machine for about two hours. Each
+finished run is a line of time-to-loss.jsonl, and is not repeated. Delete that file on another machine, or after a
+change.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from itertools import pairwise, product
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryFile
+from typing import Any, Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from benchmarks import pages
+from benchmarks.finished_runs import FinishedRuns
+from benchmarks.headline import train_real
+from benchmarks.headline.settings import ALONE, GIGABIT, JOINED, LINKS, SLOW
+from benchmarks.rounds import hosts
+from stretto.errors import ScriptFailed
+from stretto.experiments.benchmarks.tables import Section, machine
+from stretto.lab import Laboratory
+
+FASTEST: Final = "--fastest"
+_HOOKS: Final = ("float16", "PowerSGD")
+_TITLES: Final = {
+    "wide_gpt": "GPT, AdamW",
+    "wide_cnn": "CNN with batch norm, SGD",
+    train_real.LORA: "LoRA `Trainer`",
+    "large_batch": "GPT with a large batch",
+    "high_momentum": "CNN with a momentum of 0.99",
+}
+_EXCHANGE_STEPS: Final = {"wide_gpt": 2.3, "wide_cnn": 3.4, train_real.LORA: 0.5}
+"""The steps that exact gradients take at 1 Gbit/s for GPT of 64 M, ResNet-18, and LoRA of 1 B; see ``gpu_pace.py``."""
+_TEMPTING: Final = {"large_batch": 0.5, "high_momentum": 3.4}
+"""The same for trainings that turns would end sooner, but harm. They only test that ``--fastest`` does no harm."""
+_CHOICES: Final = re.compile(r"from step [\d,]+ on, [^:.,]*(?:alone|turns|bits|local steps)|was about [\d.]+ times")
+_TIMED_STEPS: Final = 10
+_PATIENCE_SECONDS: Final = 1800
+_ABOUT: Final = (
+    "Each host has one core, which also runs its share of the emulator. The link is slowed until exact gradients take "
+    "as many steps as those of a large relative on a GPU: "
+    + ", ".join(f"{steps} for the {_TITLES[name]}" for name, steps in _EXCHANGE_STEPS.items())
+    + " at 1 Gbit/s, and ten times as many at 100 Mbit/s. Times are those of the whole command. `stretto join` gets "
+    "`--steps` for a plain loop, since these trainings are too short for a run to learn that they are worth turns. "
+    f"DDP trains on a free link, and its time is extrapolated from {_TIMED_STEPS} steps on the slow one. It gets the "
+    "better of two tries: the same total batch, and twice the batch with a scaled rate. A run that ends above the loss "
+    "of the script alone is compared with a shorter training alone that ends at its loss, by interpolation between "
+    "trainings of 1, 1/2, 1/4 and so on of the steps. A run that ends below it gets no credit for that."
+)
+
+
+class Trial(Struct, frozen=True):
+    """What one run trains, and how. DDP's ``system`` is its hook, and without a ``link`` it gives the loss."""
+
+    recipe: str
+    seed: int
+    system: str = ALONE
+    link: str = ""
+    length: float = 1.0
+    is_scaled: bool = False
+
+
+class Result(Struct, frozen=True):
+    """The figures of ``train_real.py``, with the ``seconds`` of the whole command and what Stretto has ``said``."""
+
+    trial: Trial
+    seconds: float
+    loss: float
+    steps: int
+    step_seconds: float
+    loop_seconds: float
+    gradient_bytes: int
+    said: tuple[str, ...] = ()
+
+
+def list_trials(seeds: int) -> Iterator[Trial]:
+    """Yield those with ``--fastest`` first, for a measurement that is cut short."""
+    for seed in range(seeds):
+        for recipe in _TITLES:
+            yield Trial(recipe, seed)
+            yield Trial(recipe, seed, FASTEST, GIGABIT)
+        for recipe in _EXCHANGE_STEPS:
+            for hook, is_scaled, link in product(_HOOKS, (False, True), ("", GIGABIT, SLOW)):
+                yield Trial(recipe, seed, hook, link, is_scaled=is_scaled)
+            yield Trial(recipe, seed, JOINED, GIGABIT)
+            yield from (Trial(recipe, seed, system, SLOW) for system in (FASTEST, JOINED))
+
+
+class Runner:
+    """Makes the runs that are not ``finished`` yet."""
+
+    def __init__(self, data: Path, finished: FinishedRuns[Result], stop: int = 0) -> None:
+        self._data = data
+        self._finished = finished
+        self._stop = stop
+
+    def measure(self, trial: Trial) -> Result:
+        if (known := _find(self._finished.all, trial)) is not None:
+            return known
+        seconds, output = self._run(trial)
+        print(f"{trial}\n{output}", flush=True)
+        if not (found := re.findall(f"{train_real.RESULT}(.*)", output)):
+            raise ScriptFailed(f"{trial} has failed; its output is above")
+        said = _CHOICES.findall(output)
+        self._finished.add(result := Result(trial, seconds, said=tuple(said), **json.loads(found[0])))
+        return result
+
+    def bracket(self, result: Result) -> None:
+        """Train alone for ever fewer steps, until that ends above the loss of this run."""
+        alone = Trial(result.trial.recipe, result.trial.seed)
+        while self.measure(alone).loss < result.loss and alone.length > 1 / 16:
+            alone = replace(alone, length=alone.length / 2)
+
+    def _run(self, trial: Trial) -> tuple[float, str]:
+        script = [sys.executable, train_real.__file__, str(self._data), trial.recipe, f"--seed={trial.seed}"]
+        script += [f"--length={trial.length}", f"--stop={self._stop}"]
+        if trial.system == ALONE:
+            begun = time.monotonic()
+            done = subprocess.run(script, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
+            return time.monotonic() - begun, done.stdout
+        alone = self.measure(Trial(trial.recipe, trial.seed))
+        with Laboratory(2, **_slow_down(trial, alone)) as lab:
+            begun = time.monotonic()
+            if trial.system in _HOOKS:
+                script += [f"--hook={trial.system}", *["--scaled"] * trial.is_scaled]
+                output = _run_ranks(lab, script + [f"--stop={_TIMED_STEPS}"] * bool(trial.link))
+            else:
+                options = [FASTEST] * (trial.system == FASTEST)
+                options += [f"--steps={alone.steps}"] * (trial.recipe != train_real.LORA)
+                output = _run_joined(lab, options, script)
+            return time.monotonic() - begun, output
+
+
+def _slow_down(trial: Trial, alone: Result) -> dict[str, str]:
+    if not trial.link:
+        return {"rate": "10gbit"}
+    steps = (_EXCHANGE_STEPS | _TEMPTING)[trial.recipe] * (10 if trial.link == SLOW else 1)
+    return LINKS[trial.link] | {"rate": f"{8e-3 * alone.gradient_bytes / (steps * alone.step_seconds):.0f}kbit"}
+
+
+def _run_joined(lab: Laboratory, options: Sequence[str], script: Sequence[str]) -> str:
+    deadline = time.monotonic() + _PATIENCE_SECONDS
+
+    def watch() -> None:
+        if time.monotonic() > deadline:
+            raise ScriptFailed(f"stretto join has not ended in {_PATIENCE_SECONDS} s")
+
+    return hosts.join(lab, [[*options, "--", *script], ["--", *script]], watch, pause=0.2)
+
+
+def _run_ranks(lab: Laboratory, script: Sequence[str]) -> str:
+    environ = os.environ | {"GLOO_SOCKET_IFNAME": "tun0", "WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "1", "LOCAL_RANK": "0"}
+    environ |= {"MASTER_ADDR": lab.address(0), "MASTER_PORT": "29500"}
+    with TemporaryFile("a+") as log:
+        ranks = [lab.start(n, script, env=environ | {"RANK": str(n)}, stdout=log, stderr=log) for n in range(2)]
+        for process in ranks:
+            process.wait(_PATIENCE_SECONDS)
+        log.seek(0)
+        return log.read()
+
+
+def _find(results: Sequence[Result], trial: Trial) -> Result | None:
+    return next((result for result in results if result.trial == trial), None)
+
+
+def time_alone(results: Sequence[Result], run: Result) -> float:
+    """Return the seconds in which the script alone reaches the loss of this run, or its own. 0 if that is not known."""
+    own = Trial(run.trial.recipe, run.trial.seed)
+    curve = sorted((x for x in results if replace(x.trial, length=1.0) == own), key=lambda x: -x.trial.length)
+    if run.loss <= curve[0].loss:
+        return curve[0].seconds
+    for longer, shorter in pairwise(curve):
+        if run.loss <= shorter.loss:
+            part = (run.loss - longer.loss) / (shorter.loss - longer.loss)
+            return math.exp((1 - part) * math.log(longer.seconds) + part * math.log(shorter.seconds))
+    return 0.0
+
+
+def _list_tries(results: Sequence[Result], trial: Trial) -> Iterator[Result]:
+    """Yield the runs of a cell. Those of DDP get the time that they would take on its link."""
+    if trial.system not in _HOOKS:
+        yield from filter(None, [_find(results, trial)])
+        return
+    for timed in (replace(trial, is_scaled=is_scaled) for is_scaled in (False, True)):
+        if (short := _find(results, timed)) and (whole := _find(results, replace(timed, link=""))):
+            yield replace(whole, seconds=whole.seconds - whole.loop_seconds + whole.steps * short.step_seconds)
+
+
+def _describe(results: Sequence[Result], recipe: str, system: str, link: str) -> tuple[str, ...] | None:
+    rows: list[tuple[Any, ...]] = []
+    for alone in (x for x in results if x.trial == Trial(recipe, x.trial.seed)):
+        if tries := list(_list_tries(results, Trial(recipe, alone.trial.seed, system, link))):
+            run = max(tries, key=lambda one: time_alone(results, one) / one.seconds)
+            rows.append((run.seconds, run.loss, run.loss / alone.loss - 1, time_alone(results, run) / run.seconds, run))
+    if not rows:
+        return None
+    seconds, loss, change, speedup = (median(row[column] for row in rows) for column in range(4))
+    name = f"DDP, {system}" if system in _HOOKS else system
+    first = rows[0][-1]
+    notes = "twice the batch" if first.trial.is_scaled else "; ".join(first.said)
+    figures = f"{seconds:,.0f}", f"{loss:.4f}", f"{change:+.1%}", f"{speedup:.2f}" if speedup else "unknown"
+    return _TITLES[recipe], link, name, str(len(rows)), *figures, notes
+
+
+def main() -> None:
+    parser = pages.make_parser(__doc__)
+    parser.add_argument("--data", type=Path, default=os.environ.get("STRETTO_DATA"))
+    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--minutes", type=float, default=math.inf, help="begin no further run after this time")
+    options, where = pages.parse(parser), machine()
+    if options.data is None:
+        parser.error("name the folder of the data with --data")
+    os.environ.update(OMP_NUM_THREADS="1", PYTHONPATH=str(Path(__file__).parents[2]))
+    finished = FinishedRuns(options.folder / "time-to-loss.jsonl", Result)
+    runner = Runner(options.data.resolve(), finished, stop=2 * _TIMED_STEPS * options.quick)
+    deadline = time.monotonic() + 60 * options.minutes
+    for trial in [Trial("wide_cnn", 0, FASTEST, GIGABIT)] if options.quick else list_trials(options.seeds):
+        if time.monotonic() < deadline:
+            runner.bracket(runner.measure(trial))
+    cells = [(ALONE, ""), *((system, link) for link in (GIGABIT, SLOW) for system in (JOINED, FASTEST, *_HOOKS))]
+    table = Section(
+        title="Two hosts",
+        about="Medians over the seeds. A row that is missing has not been run. The notes are those of the first seed.",
+        headers=("training", "link", "system", "seeds", "seconds", "loss", "beside alone", "speedup to it", "notes"),
+        cells=tuple(filter(None, (_describe(finished.all, recipe, *cell) for recipe in _TITLES for cell in cells))),
+    )
+    pages.write(options.folder, "time-to-loss", "The time to the same loss", _ABOUT, [table], where)
+
+
+if __name__ == "__main__":
+    pages.run(main)
