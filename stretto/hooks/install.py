@@ -145,13 +145,7 @@ def _install_features(
         return [texts[0] for texts in rank.leader.gather(place, own, is_in_step=True).values()]
 
     is_forced = settings.options.divide == "steps"
-    loop = PlainLoop(
-        data,
-        is_plain,
-        gather,
-        allows_short=is_forced or settings.has_given_shares,
-        is_restarted=rank.leader.is_restarted,
-    )
+    loop = PlainLoop(data, is_plain, gather, allows_short=is_forced or settings.has_given_shares)
     check = LossCheck(data, _say, loop, rank.clock.stopped, is_forced=is_forced)
     check.install(rank.backward.unscale)
     accumulation = AccumulatingLoop(rank, data, settings, _say)

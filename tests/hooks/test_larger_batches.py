@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import optim
 
-from stretto.hooks.script.optimizers.larger_batches import scale_settings, warm_up
+from stretto.hooks.script.optimizers.larger_batches import count_most_batches, scale_settings, warm_up
 
 
 def _scale(kind: Any, batches: int, **settings: Any) -> dict[str, Any]:
@@ -32,6 +32,21 @@ def test_sgd_goes_as_far_as_alone_and_stays_stable_near_its_limit(momentum: floa
 
 def test_the_momentum_of_sgd_has_a_limit_but_never_falls() -> None:
     assert [_scale(optim.SGD, 8, momentum=own)["momentum"] for own in (0.98, 0.995)] == [0.99, 0.995]
+
+
+@pytest.mark.parametrize("momentum", [0.96, 0.99, 0.995])
+def test_beyond_that_limit_the_rate_makes_a_gradient_go_as_far(momentum: float) -> None:
+    settings = _scale(optim.SGD, 8, lr=1, momentum=momentum)
+    assert settings["lr"] / (1 - settings["momentum"]) == pytest.approx(8 / (1 - momentum))
+
+
+def test_an_update_stands_for_no_more_steps_than_its_optimizer_has_a_rule_for() -> None:
+    def count(kind: Any, **settings: Any) -> int:
+        optimizer = kind([{"params": [torch.zeros(2, 2)], **settings}])
+        return count_most_batches(optimizer, optimizer.param_groups[0])
+
+    assert [count(optim.SGD, momentum=own) for own in (0, 0.9, 0.96, 0.98, 0.99, 0.999)] == [8, 8, 4, 2, 1, 1]
+    assert [count(optim.AdamW), count(optim.Rprop), count(optim.Adam, d=1e-6)] == [8, 1, 1]
 
 
 def test_a_dampening_without_effect_gets_none() -> None:

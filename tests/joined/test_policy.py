@@ -34,7 +34,7 @@ def measure(model, mbits=1000, machines=2, **changes):
         sizes={32: int(4 * weights), 8: int(1.1 * weights), 4: int(0.6 * weights)},
         rate=mbits * 1e6 / 8 * machines / (2 * (machines - 1)),
         latency=0.0005,
-        **{"step": 2000, "steps_left": 100_000} | changes,
+        **{"step": 2000, "steps_left": 100_000, "is_noisy": True} | changes,
     )
 
 
@@ -70,9 +70,29 @@ def test_fastest_takes_turns_and_all_reduces_where_the_link_allows(mbits, chosen
 
 
 @pytest.mark.parametrize("seconds", [0.1, 10.0])
-def test_turns_begin_by_the_step_and_not_by_the_clock(seconds):
-    ways = [pick(measure((1e3, seconds, seconds), step=step), FASTEST).way for step in (1999, 2000)]
+def test_turns_begin_by_the_noise_and_not_by_the_clock(seconds):
+    ways = [pick(measure((1e3, seconds, seconds), is_noisy=is_noisy), FASTEST).way for is_noisy in (False, True)]
     assert ways == ["alone", "turns"]
+
+
+@pytest.mark.parametrize(("step", "left", "way"), [(499, 9000, "alone"), (500, 1500, "alone"), (500, 1501, "turns")])
+def test_early_steps_and_short_runs_get_no_turns(step, left, way):
+    assert pick(measure((1e3, 1, 1), step=step, steps_left=left), FASTEST).way == way
+
+
+def test_turns_count_by_their_progress():
+    measured = measure((1e3, 1, 1))
+    work = measured.work | {"turns": replace(measured.work["turns"], efficiency=0.6)}
+    assert (pick(measured, FASTEST).way, pick(replace(measured, work=work), FASTEST).way) == ("turns", "alone")
+
+
+def test_only_a_run_that_may_take_turns_measures_the_noise():
+    def needs_noise(allowed, mbits=1000, **changes):
+        measured = measure(RESNET_18_ON_T4, mbits, 4, step=5, is_noisy=False, **changes)
+        return choose(measured, allowed, DivisionDecision()).needs_noise
+
+    assert needs_noise(FASTEST)
+    assert not (needs_noise(DEFAULT) or needs_noise(FASTEST, mbits=3) or needs_noise(FASTEST, steps_left=100))
 
 
 def test_turns_and_quantization_must_save_a_minute():

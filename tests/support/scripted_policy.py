@@ -9,12 +9,13 @@ from stretto.joined.protocol.policy.values import Candidate, DivisionDecision
 from stretto.joined.protocol.sync import all_reduce
 
 
-def follow(monkeypatch, find_way):
+def follow(monkeypatch, find_way, *, needs_noise=False):
     """``find_way`` gets the step. If the script rules that way out, the leader trains alone."""
 
     def choose(measured, allowed, _):
         way = allowed.way or find_way(measured.step)
-        return DivisionDecision(candidate=Candidate(way if way in measured.work else "alone"), seconds=measured.alone)
+        candidate = Candidate(way if way in measured.work else "alone")
+        return DivisionDecision(candidate=candidate, seconds=measured.alone, needs_noise=needs_noise)
 
     monkeypatch.setattr(choice, "choose", choose)
     monkeypatch.setattr(balancing, "_GAIN_SECONDS", 1e3)

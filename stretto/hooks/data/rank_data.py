@@ -215,6 +215,7 @@ class RankData:
             is_alone=self.controller.training.is_alone and self.controller.all_reduce.is_enabled,
             has_batch_norm=self.slices.verdict.least_samples > 1,
             pass_seconds=self.slices.verdict.pass_seconds,
+            fills_table=self.slices.verdict.fills_table,
         )
 
     @property

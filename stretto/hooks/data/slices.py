@@ -46,6 +46,7 @@ class LossVerdict(NamedTuple):
     fills: Mapping[Any, Callable[[int, int, Any], Any]] | None = None
     whole_steps: frozenset[int] = frozenset()
     pass_seconds: tuple[tuple[float, ...], ...] = ()
+    fills_table: bool = False
 
 
 class _Place(NamedTuple):

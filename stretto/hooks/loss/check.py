@@ -90,8 +90,8 @@ class LossCheck:
         recipe = training.recipe
         if recipe.is_known or not recipe.can_slice or self._findings.obstacle or self._thread is None:
             return False
-        if self._controller.orders.has_whole_steps:  # A test still finds the tables that a replay would spoil.
-            return self._loop.is_restarted and self._loop.is_plain() and not self._controller.syncs.has_synced
+        if self._controller.orders.has_whole_steps:  # A test still finds the tables that turns or a replay spoil.
+            return self._loop.is_plain() and not self._controller.syncs.has_synced
         if self._controller.syncs.has_synced:
             return self._slices.are_cut and not training.is_alone
         return training.division.is_in_lockstep and self._may_get_slices
@@ -378,4 +378,5 @@ class LossCheck:
             whole_steps=TESTED_STEPS,
             least_samples=LEAST_FOR_BATCH_NORM if found.has_batch_norm and not self._is_forced else 1,
             pass_seconds=tuple(found.pass_seconds.values()),
+            fills_table=found.fills_table,
         )

@@ -35,6 +35,7 @@ class Findings:
         self.fill_obstacle = ""
         self.has_filled = False
         self.table = ""
+        self.fills_table = False
         self.ignores_padding = False
         self.older_tensors: list[Tensor] = []
         self._python_numbers: dict[Reference, list[float]] = {}

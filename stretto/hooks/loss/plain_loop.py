@@ -46,7 +46,6 @@ class PlainLoop:
         gather: Callable[[str, str], list[str]] = lambda _, own: [own],
         *,
         allows_short: bool = False,
-        is_restarted: bool = False,
     ) -> None:
         self._slices = data.slices
         self._controller = data.controller
@@ -55,7 +54,6 @@ class PlainLoop:
         self._tests_next_epoch = False
         self._misfits: set[str] = set()
         self._allows_short = allows_short
-        self.is_restarted = is_restarted
         self.is_plain = is_plain
         self.filling = Filling()
         self.test = LoopTest(data, self.filling, allows_short=allows_short)
@@ -134,7 +132,8 @@ class PlainLoop:
         samples = (latest and latest.source.size) or math.inf
         if tables := [x for x in findings.older_tensors if x.ndim and samples <= len(x) <= 2 * samples]:
             points.STEP_END.set(Feature.RECORDING, self._watch_replay)
-        if tables or trace.longest_table >= samples:
+        findings.fills_table |= trace.longest_table >= samples
+        if tables or findings.fills_table:
             findings.note_table()
 
     def _watch_replay(self) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from ..encoding import Message
+from ..shared.cycles import MOST_BATCHES
 from ..shared.recipes import DEFAULT_DIVISION, Recipe, may_change_loss
 
 
@@ -94,6 +95,9 @@ class DataState(Message):
         is_alone: whether it computes all of each step, although it could all-reduce.
         has_batch_norm: whether the test of its loss has found one.
         pass_seconds: for each timed backward pass of a step, with its forward pass: of a whole batch and of half.
+        noise_scale: that of the gradients, in steps' worth of samples; None until it is measured.
+        most_batches: for how many steps an update of the script's optimizers can stand.
+        fills_table: whether the loop writes values of its batches into a tensor with a row for each sample.
     """
 
     fingerprints: dict[str, str] = field(default_factory=dict)
@@ -116,6 +120,18 @@ class DataState(Message):
     is_alone: bool = False
     has_batch_norm: bool = False
     pass_seconds: tuple[tuple[float, ...], ...] = ()
+    noise_scale: float | None = None
+    most_batches: int = MOST_BATCHES
+    fills_table: bool = False
+
+    @property
+    def turn_harm(self) -> str:
+        """Why turns are possible but harmful, so that only ``--divide turns`` takes them; a clause, or nothing."""
+        if self.fills_table:
+            return "the loop fills a table with a row for each sample, and each machine would fill only its own rows"
+        if self.most_batches == 1:
+            return "the optimizer is not Adam or one of its relatives, Muon, or SGD with a momentum of at most 0.98"
+        return ""
 
     @property
     def slices_unknown_loss(self) -> bool:

@@ -338,6 +338,7 @@ class Resume(Message):
         has_predecessor: whether another script was training when this one was admitted.
         is_alone, is_undivided: see :class:`~stretto.hooks.step.training.ScriptTraining`.
         turns_since: the step in which the machines have first taken turns.
+        measures_noise: whether the gradient noise decides on turns, so that the rank must measure it.
     """
 
     steps: int | None
@@ -360,6 +361,7 @@ class Resume(Message):
     is_alone: bool = False
     is_undivided: bool = False
     turns_since: int | None = None
+    measures_noise: bool = False
 
 
 @dataclass(frozen=True)

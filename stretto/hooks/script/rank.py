@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext, suppress
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from typing import Any, TypeVar
@@ -31,6 +32,7 @@ from .gradients.backward import BackwardPasses
 from .gradients.exchange import GradientExchange, load_kernels
 from .gradients.losses import StepLosses
 from .gradients.overflows import Overflows
+from .gradients.pairs import BatchPairs
 from .history.own_state import OwnState
 from .history.past import Past
 from .history.rank_history import RankHistory
@@ -105,6 +107,7 @@ class Rank:
         self.gradients = GradientExchange(
             data, self._optimizers, self.overflows, self.clock, self._connect, self._kernels
         )
+        self._pairs = BatchPairs(data, self.gradients)
         self._randomness = OptimizerRandomness(data.streams, lambda: self.gradients.seed)
 
         # What a script that catches up gets from the leader
@@ -324,10 +327,11 @@ class Rank:
         self._rates[name] = self._learning_rates.apply(optimizer, name, orders.latest, limits, self._count_batches())
         if self._controller.all_reduce.skips_update:
             self.gradients.withhold(optimizer)
-            hide = partial(self.gradients.withhold_after, optimizer)
-            return (*args[:1], *map(hide, args[1:])), {key: hide(x) for key, x in kwargs.items()}
+            return self.gradients.after_gradients(optimizer, args, kwargs, self.gradients.withhold)
         if not orders.may_update(parameters):
             self.gradients.withhold(optimizer)
+        elif optimizer is self._outermost and (paired := self._pairs.before_step(optimizer, args, kwargs)):
+            return self._randomness.before_step(optimizer, *paired) or paired
         return self._randomness.before_step(optimizer, args, kwargs)
 
     def _count_batches(self) -> float:
@@ -604,7 +608,11 @@ class Rank:
             rates=rates,
             optimizers_since=self._optimizers_since,
             optimizer_calls=controller.counter.calls.count,
-            data=self._data.describe(),
+            data=replace(
+                self._data.describe(),
+                noise_scale=self.gradients.noise.estimate(),
+                most_batches=self._learning_rates.most_batches,
+            ),
             has_loaded_state=self._has_loaded_state,
             lacks_past=self.own_state.lacks_past,
             is_unannounced=is_saving or not controller.syncs.can_admit(before_save=not is_in_step),

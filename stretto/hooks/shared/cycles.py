@@ -26,6 +26,8 @@ LEAST_STEPS: Final = 8
 """A shorter epoch has no turns."""
 LEAD: Final = 2
 """A loop may have drawn the batches of so many further steps."""
+MOST_BATCHES: Final = 8
+"""The settings of an optimizer can make up for so many in one update. More were not measured."""
 _GOLDEN: Final = 0.618033988749895
 
 

@@ -35,6 +35,8 @@ _USUAL_LENGTH: Final = 2000
 # The probe of the link and the first round, in seconds and in delays
 _START_SECONDS: Final = 2.0
 _START_DELAYS: Final = 100
+_NOISY_FROM: Final = 2000
+"""A forecast is too short to measure the gradient noise, which grows. It takes turns to be useful from this step on."""
 _GROWTH: Final = 1.05
 """The policy is asked again whenever the run has grown by this factor."""
 
@@ -151,7 +153,8 @@ class AssumedRun:
             work["steps"] = costs.describe_work(computing, batches / self._machines, all_reduces)
         if profile.can_take_turns:
             whole = costs.describe_work(profile.time_step(1.0), batches, gradients.all_reduces)
-            work["turns"] = costs.spread_over_cycle(whole, self._machines, profile.steps_per_epoch)
+            cycle = min(self._machines, data.most_batches) if profile.is_default else self._machines
+            work["turns"] = costs.spread_over_cycle(whole, cycle, profile.steps_per_epoch)
         orthogonalizes = gradients.orthogonalizes and profile.options.gradient_bits is None
         least = candidates.least_bits(all_reduces, orthogonalizes=orthogonalizes)
         return Measurements(
@@ -184,11 +187,11 @@ class AssumedRun:
             left = candidates.expect_steps_left(step, measured.last_step, in_epoch)
             before = decision.candidate.way
             has_spares = before == "alone" and step > profile.first_step
-            now = replace(measured, step=step, steps_left=left, has_spares=has_spares)
+            now = replace(measured, step=step, steps_left=left, has_spares=has_spares, is_noisy=step >= _NOISY_FROM)
             decision = choice.choose(now, allowed, DivisionDecision(candidate=decision.candidate))  # (no jam passes)
             since = since if decision.candidate.way == before else step
             outcome = self._keep(measured, decision)._replace(way=decision.candidate.way, since=since)
-            stops = (end, constants.SHORT_RUN, math.ceil(_GROWTH * (step + 1)))
+            stops = (end, _NOISY_FROM, math.ceil(_GROWTH * (step + 1)))
             steps = min(stop for stop in stops if stop > step) - step
             seconds += outcome.seconds * steps / profile.steps
             nbytes += outcome.nbytes * steps / profile.steps

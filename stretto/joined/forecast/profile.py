@@ -104,7 +104,8 @@ class ScriptProfile:
 
     @property
     def turn_obstacle(self) -> str:
-        return self.first.data.recipe.turn_obstacle or self.last.data.recipe.turn_obstacle
+        harm = "" if self.options.divide == "turns" else self.last.data.turn_harm
+        return self.first.data.recipe.turn_obstacle or self.last.data.recipe.turn_obstacle or harm
 
     @property
     def can_take_turns(self) -> bool:

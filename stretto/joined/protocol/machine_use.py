@@ -72,6 +72,8 @@ class MachineUse(Struct, frozen=True, kw_only=True):
         calls_spares: whether their scripts start, to share the steps again.
         calls: how often they were called.
         takes_turns: whether the machines that are ready get turns.
+        noise_scale: the latest that the scripts have measured.
+        useful_batches: how many one update may combine, by that and by the optimizers; 0 until it is known.
         failed_at: the step in which a trainer's script has last failed for good.
     """
 
@@ -84,6 +86,8 @@ class MachineUse(Struct, frozen=True, kw_only=True):
     calls_spares: bool = False
     calls: int = 0
     takes_turns: bool = False
+    noise_scale: float | None = None
+    useful_batches: int = 0
     failed_at: int = -1
     times: StepTimes = StepTimes()
     decision: DivisionDecision = DivisionDecision()

@@ -81,9 +81,8 @@ class JoinedCluster(SimulatedCluster):
 
     def run(self) -> None:
         toy = self.observer.training.shared
-        first_turn = toy.first_turn if toy else 0
-        sooner = patch.object(candidates, "may_begin_turns", lambda measured: measured.step >= first_turn)
-        with sooner if first_turn else nullcontext():
+        sooner = patch.object(candidates, "may_begin_turns", lambda _: True)
+        with sooner if toy and toy.first_turn else nullcontext():
             super().run()
 
     def _make_agent(self, uid: int, label: int, vote: Vote | None) -> SimulatedProcess:

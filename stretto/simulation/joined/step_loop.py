@@ -297,6 +297,7 @@ class StepLoop:
             is_alone=self._controller.training.is_alone and self._controller.all_reduce.is_enabled,
             has_batch_norm=self._toy.has_batch_norm,
             pass_seconds=((whole, max(0.5, self._toy.least_work) * whole),) if is_timed else (),
+            noise_scale=self._toy.noise_scale if self._command.global_step >= self._toy.first_turn else None,
         )
 
     def _save(self) -> None:

@@ -71,6 +71,7 @@ class ToySteps:
         idle_work: the part of a whole step's time that another machine's turn takes.
         obstacle_at: the step from which on it cannot take turns; 0 for none. Its recipe may rule them out at once.
         first_turn: the step after which the default may take turns, since the real rule needs long runs; 0 keeps that.
+        noise_scale: that of the gradients, which the script knows from that step on.
     """
 
     recipe: Recipe
@@ -93,6 +94,7 @@ class ToySteps:
     idle_work: float = 0.01
     obstacle_at: int = 0
     first_turn: int = 0
+    noise_scale: float = 1000.0
 
     @property
     def samples(self) -> int:

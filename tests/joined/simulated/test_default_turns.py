@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from joined_clusters import FAR, run
 from test_shared_steps_faults import said
@@ -30,6 +32,23 @@ def test_the_spares_come_back_for_equal_turns_and_the_run_says_so(recipe):
 )
 def test_the_model_stays_exact_if_turns_would_gain_little(training):
     assert_exact(run(training))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("noise_scale", "batches"), [(1.0, 1), (3.0, 2), (20.0, 4)])
+def test_as_many_machines_take_turns_as_the_noise_allows(noise_scale, batches):
+    cluster = run(by_default(5, 5, 5, 5, steps=120, noise_scale=noise_scale))
+    assert {sum(way) for way in history(cluster) if isinstance(way, tuple)} == {batches} - {1}
+    assert set(count_batches(cluster)) == {1}
+
+
+@pytest.mark.slow
+def test_the_printed_speedup_counts_progress_and_not_steps():
+    def read_speedup(noise_scale):
+        text = said(run(by_default(5, 5, 5, 5, steps=400, noise_scale=noise_scale)))
+        return float(re.findall(r"was about ([\d.]+) times as fast", text)[-1])
+
+    assert read_speedup(9.0) / read_speedup(1000.0) == pytest.approx((1 + 9) / (4 + 9), abs=0.05)
 
 
 @pytest.mark.slow

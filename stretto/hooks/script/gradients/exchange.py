@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from ctypes import CDLL
+from functools import partial
 from statistics import median_high
 from typing import Any, Final
 from zlib import crc32
@@ -26,18 +27,25 @@ from ..optimizers.momentum import orthogonalizes
 from ..timing import WorkClock
 from .early_copies import EarlyCopies
 from .early_send import EarlySend
+from .noise import NoiseScale
 from .overflows import Overflows
 from .tiled import TiledGradients, parameters_of
 
 _FIRST_PAUSE: Final = 2
 """So many all-reduces are not overlapped: the first steps may compile, and they show what the link takes."""
 _RECENT_STEPS: Final = 8
+_NOISE_PAUSE: Final = 4
+"""One in so many all-reduces measures the gradient noise, which takes a pass over the gradients."""
 _SMALLEST_SCALE: Final = 2.0**-100
 """The scale of a training that keeps overflowing sinks to 0."""
 
 
 def _find_scale(scaler: ScalerState | None) -> float:
     return 1.0 if scaler is None else max(scaler.scale, _SMALLEST_SCALE)
+
+
+def _is_closure(x: object) -> bool:
+    return callable(x) and not isinstance(x, torch.nn.Module)
 
 
 def load_kernels(path: str) -> CDLL | None:
@@ -80,6 +88,8 @@ class GradientExchange:
         self._noise_source = NoiseSource()
         self._lap_begun = clock.now()
         self._withheld: list[tuple[Tensor, Tensor | None]] = []
+        self.noise = NoiseScale()
+        self._noise_pause = 0
         self.compute_whole_batch: Callable[[], float | None] = lambda: None
 
     @property
@@ -269,6 +279,8 @@ class GradientExchange:
                 content=tiled.digest_gradients() if connection.ranks > 1 else 0,
             )
             answer = self._offer(offer, tiled, weight)
+            if answer.is_reduced and not (answer.recompute or offer.ordinal or offer.is_whole):
+                self._measure_noise(offer, _find_scale(answer.scaler))
         self._lap_begun = self._clock.now()
         self._seed = answer.seed
         if answer.scaler is not None and answer.scaler != scaler:
@@ -278,6 +290,18 @@ class GradientExchange:
         if not answer.recompute:
             self._note_reached(tiled.parameters)
         return answer
+
+    def _measure_noise(self, offer: Gradients, scale: float) -> None:
+        """Compare this machine's gradients with the mean of all, which has just replaced them."""
+        orders = self._controller.orders
+        self._noise_pause = (self._noise_pause + 1) % _NOISE_PAUSE
+        if self._noise_pause or not (orders.latest.measures_noise or orders.turn):
+            return
+        recipe = self._controller.training.recipe
+        is_micro_batch = self._data.slices.are_cut and not (orders.has_whole_steps or recipe.framework)
+        batches = offer.steps / (recipe.micro_batches if is_micro_batch else 1)
+        norm = TiledGradients(self._optimizers, self._kernels).measure_norm() / scale
+        self.noise.add(offer.global_step, (offer.fraction * batches, offer.norm), (batches, norm))
 
     def _has_samples(self, fraction: float) -> bool:
         """If all turns of a short cycle are lost, the gradients must be zero. A ``GradScaler`` refuses None."""
@@ -354,16 +378,23 @@ class GradientExchange:
             self._withheld.append((p, p.grad))
             p.grad = None
 
-    def withhold_after(self, optimizer: Optimizer, closure: Any) -> Any:
-        """Return an argument of ``step()``. If it is a closure, the gradients that it computes are hidden too."""
+    def after_gradients(
+        self, optimizer: Optimizer, args: Any, kwargs: Any, act: Callable[[Optimizer], None]
+    ) -> tuple[Any, Any]:
+        """Call ``act`` once a step has its gradients: now, or after its closure. Return the arguments of the step."""
 
-        def compute_and_withhold(*args: Any, **kwargs: Any) -> Any:
+        def compute_and_act(closure: Function, /, *args: Any, **kwargs: Any) -> Any:
             self.give_back()
             loss = closure(*args, **kwargs)
-            self.withhold(optimizer)
+            act(optimizer)
             return loss
 
-        return compute_and_withhold if callable(closure) and not isinstance(closure, torch.nn.Module) else closure
+        def wrap(x: Any) -> Any:
+            return partial(compute_and_act, x) if _is_closure(x) else x
+
+        if not any(map(_is_closure, (*args[1:], *kwargs.values()))):
+            act(optimizer)
+        return (*args[:1], *map(wrap, args[1:])), {key: wrap(x) for key, x in kwargs.items()}
 
     def give_back(self) -> None:
         while self._withheld:

@@ -12,9 +12,10 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from ...messages.rounds import Resume
+from ...shared.cycles import MOST_BATCHES
 from ...shared.launcher_pipe import warn_for_all
 from ...shared.torch_internals import count_writes
-from .larger_batches import scale_settings
+from .larger_batches import count_most_batches, scale_settings
 from .momentum import adapt_momentum
 
 _ADAM: Final = re.compile("adam|adadelta", re.IGNORECASE)
@@ -92,6 +93,18 @@ class LearningRates:
         own = self._find_own()
         rates: list[Any] = [own.get(id(group)) for group in optimizer.param_groups]
         return [*map(min, rates, limits), *rates[len(limits) :]]
+
+    @property
+    def most_batches(self) -> int:
+        """For how many steps an update can stand. A group that sets its own rate gets no settings for that."""
+        found = [
+            count_most_batches(optimizer, group) if not sets_rate[id(group)] else 1
+            for optimizer, sets_rate in self._sets_rate.items()
+            if optimizer not in self._wrappers and self._factor is None
+            for group in optimizer.param_groups
+            if id(group) in sets_rate
+        ]
+        return min(found, default=MOST_BATCHES)
 
     def take_used(self) -> float | None:
         """Return the latest rate of the first group of the first optimizer that has made a step since the last call."""

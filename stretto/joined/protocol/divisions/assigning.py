@@ -12,6 +12,7 @@ from stretto.hooks.shared.cycles import LEAD
 from stretto.hooks.shared.recipes import SLICES, TURNS
 from stretto.joined.protocol.divisions.balancing import Balancer, update_speeds, update_whole_speeds
 from stretto.joined.protocol.divisions.dealing import Dealer, complete_times, may_accumulate, pad_times
+from stretto.joined.protocol.divisions.measuring import limit_cycle
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.sharing import Sharing
 from stretto.joined.protocol.status import Participant, Report
@@ -79,7 +80,8 @@ class Assigner:
         else:
             seconds = pad_times(complete_times({machine: 1 / speed for machine, speed in speeds.items()}, machines))
         accumulates = all(may_accumulate(self.state, one.report) for one in self.ready)
-        dealer = Dealer(seconds, config.machines, accumulates, self._find_needed_leader())
+        limit = limit_cycle(config, self.state, self.ready[0].report.data)
+        dealer = Dealer(seconds, config.machines, accumulates, self._find_needed_leader(), limit)
         return dealer.deal(self.state.sharing.assignments[-1].turns)
 
     def _find_needed_leader(self) -> int | None:

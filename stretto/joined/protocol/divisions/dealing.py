@@ -7,12 +7,11 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from stretto.hooks.shared.cycles import MOST_BATCHES
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Report
 
 _MOST_TURNS: Final = 4
-_LONGEST_CYCLE: Final = 8
-"""Each turn makes the batch of an update larger. So only further machines make a cycle longer than this."""
 _GAIN: Final = 1.1
 """Other turns must be this many times as fast. Smaller gains may be noise."""
 NOISE_SECONDS: Final = 0.02
@@ -42,24 +41,30 @@ class Dealer:
         machines: the number of places in an assignment.
         may_accumulate: whether a machine can add up the gradients of several turns.
         kept: a machine that gets a turn, however slow it is.
+        limit: the most turns of a cycle, even if some machines then get none.
     """
 
     seconds: Mapping[int, float]
     machines: int
     may_accumulate: bool
     kept: int | None = None
+    limit: int | None = None
 
     def deal(self, present: tuple[int, ...] = ()) -> tuple[int, ...]:
         """Return the turns of each machine. The ``present`` ones stay, unless others are clearly better.
 
         >>> [Dealer({0: 1.0, 1: slow}, 2, may_accumulate=True).deal() for slow in (1.1, 2.1, 20.0)]
         [(1, 1), (2, 1), (1, 0)]
+        >>> Dealer({0: 1.05, 1: 1.0, 2: 1.0}, 3, may_accumulate=True, limit=2).deal()
+        (0, 1, 1)
         """
-        best = tuple(int(machine in self.seconds) for machine in range(self.machines))
+        fastest = sorted(self.seconds, key=lambda machine: (machine != self.kept, self.seconds[machine], machine))
+        best = tuple(int(machine in fastest[: self.limit]) for machine in range(self.machines))
         holders = {machine for machine, count in enumerate(present) if count}
         is_possible = holders and holders <= self.seconds.keys() and (self.may_accumulate or max(present) == 1)
-        if is_possible and self.kept in (None, *holders) and self.time_step(present) < self.time_step(best):
-            best = present
+        if is_possible and self.kept in (None, *holders) and sum(present) <= (self.limit or sum(present)):
+            is_as_many = sum(present) == sum(best) < len(self.seconds)
+            best = present if is_as_many or self.time_step(present) < self.time_step(best) else best
         for other in self._list_candidates():
             if self.time_step(best) > _GAIN * self.time_step(other):
                 best = other
@@ -77,6 +82,6 @@ class Dealer:
         candidates = []
         for _, machine, count in ends:
             turns[machine] = count
-            if sum(turns) <= max(_LONGEST_CYCLE, len(self.seconds)):
+            if sum(turns) <= (self.limit or max(MOST_BATCHES, len(self.seconds))):
                 candidates.append(tuple(turns))
         return candidates

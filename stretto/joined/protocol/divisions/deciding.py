@@ -17,7 +17,6 @@ from stretto.joined.protocol import events
 from stretto.joined.protocol.divisions import measuring, step_times
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.policy import choice
-from stretto.joined.protocol.policy.constants import SHORT_RUN
 from stretto.joined.protocol.policy.values import LOCAL_STEPS, Candidate, DivisionDecision, Measurements, Permissions
 from stretto.joined.protocol.replicas import ReplicaState
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig, RunState
@@ -45,7 +44,7 @@ class RoundDecider:
 
     def needs_probe(self, state: RunState) -> bool:
         """Return whether the link is probed first: regularly, after a surprise, and before spares are called."""
-        state = _update(state, times=step_times.measure(state, self._active))
+        state = self._measure(state)
         use = state.use
         own = state.all_reduce
         if len(self._statuses) == 1 or not (state.round and self._has_choice(state)):
@@ -59,8 +58,11 @@ class RoundDecider:
         if is_regular or own.link.machines != len(self._statuses):
             return True
         if use.trainer is not None:
-            is_new = not (use.decision.seconds and own.sizes) or own.link.step < SHORT_RUN <= self._step
-            return is_new or (not use.calls and self._decide(state)[2].candidate.way != "alone")
+            if not (use.decision.seconds and own.sizes):
+                return True
+            decision = self._decide(state)[2]
+            is_new = decision.needs_noise != use.decision.needs_noise
+            return is_new or (not use.calls and decision.candidate.way != "alone")
         may_recover = own.probe_step is not None and self._step >= own.probe_step
         is_due = step_times.is_surprising(use, is_cheap=is_cheap) or (is_cheap and may_recover)
         return is_due and steps > MIN_INTERVAL and own.link.step != state.global_step  # (a probe ends a comparison)
@@ -69,7 +71,7 @@ class RoundDecider:
         """Return the state from which the round is planned."""
         if any(one.report.hides_gradients for one in self._active):  # (a copy would lack that optimizer's state)
             return _update(state, trainer=None, chosen=None, is_apart=False, needs_timing=False, takes_turns=False)
-        state = self._follow_options(_update(state, times=step_times.measure(state, self._active)))
+        state = self._follow_options(self._measure(state))
         use = state.use
         if not self._has_choice(state):
             return _update(state, needs_timing=False, is_apart=False)
@@ -79,6 +81,11 @@ class RoundDecider:
         if self._config.may_train_alone and not self._is_timed(state):
             return _update(state, needs_timing=not use.takes_turns and (use.is_apart or self._data.division != BATCHES))
         return self._carry_out(*self._decide(state)) if state.all_reduce.sizes else state
+
+    def _measure(self, state: RunState) -> RunState:
+        noise_scale, useful_batches = measuring.measure_noise(state, self._active)
+        times = step_times.measure(state, self._active)
+        return _update(state, times=times, noise_scale=noise_scale, useful_batches=useful_batches)
 
     def _follow_options(self, state: RunState) -> RunState:
         """End what a resume or the script has ruled out. If all machines must train, they may need turns at once."""

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from statistics import median
+
+from msgspec.structs import replace
 
 from stretto.hooks.messages.data import DataState
 from stretto.hooks.shared.recipes import SLICES, TURNS
@@ -27,6 +30,17 @@ def can_take_turns(config: RunConfig, active: Sequence[Participant]) -> bool:
     return not has_obstacle and TURN_TAKING not in config.disabled_shortcuts
 
 
+def measure_noise(state: RunState, active: Sequence[Participant]) -> tuple[float | None, int]:
+    """Return the noise scale and the useful batches. Turns that a run has resumed go on until it is measured."""
+    found = [one.report.data.noise_scale for one in active if one.report.data.noise_scale is not None]
+    noise_scale = median(found) if found else state.use.noise_scale
+    present = state.sharing.cycle_length
+    if noise_scale is None:
+        return None, present if state.sharing.has_turns else 0
+    most = min(one.report.data.most_batches for one in active)
+    return noise_scale, candidates.count_useful_batches(noise_scale, most, max(present, state.use.useful_batches))
+
+
 def measure(
     config: RunConfig, state: RunState, statuses: Sequence[Status], active: Sequence[Participant], present: Way
 ) -> Measurements:
@@ -42,8 +56,8 @@ def measure(
         work["steps"] = _describe_work(state, latest, data.recipe.micro_batches / len(active))
     elif len(sharers) > 1 and all(can_share_steps(config, one.report.data) for one in active):
         work["steps"] = _share_step(state, active, sharers, alone, is_present=present == "steps")
-    if len(machines) > 1 and can_take_turns(config, active):
-        work["turns"] = _take_turns(state, active[0].report, machines, alone)
+    if len(machines) > 1 and can_take_turns(config, active) and not (data.turn_harm and config.may_train_alone):
+        work["turns"] = _take_turns(config, state, active[0].report, machines, alone)
     return Measurements(
         alone=alone,
         work=work,
@@ -56,7 +70,7 @@ def measure(
         slices_batch_norm=data.has_batch_norm and data.division == SLICES,
         is_slice_timed=bool(state.use.times.passes) or present == "steps" or "steps" in state.use.times.excess,
         has_spares=state.use.trainer is not None,
-        has_taken_turns=state.sharing.turns_since is not None,
+        is_noisy=state.use.useful_batches > 1,
         suits_epochs=candidates.may_divide_epochs(data, len(machines)),
     )
 
@@ -100,9 +114,20 @@ def _share_step(
     return _describe_work(state, computing, fraction * batches, batches if is_sliced_loop else 1)
 
 
-def _take_turns(state: RunState, report: Report, machines: Collection[int], alone: float) -> UpdateWork:
+def limit_cycle(config: RunConfig, state: RunState, data: DataState) -> int | None:
+    """Return the most batches that turns may combine; None if the options name them."""
+    if not config.may_train_alone:
+        return None
+    return max(2, state.use.useful_batches or data.most_batches)
+
+
+def _take_turns(
+    config: RunConfig, state: RunState, report: Report, machines: Collection[int], alone: float
+) -> UpdateWork:
     seconds = _time_machines(state, machines, alone)
-    turns = Dealer(pad_times(seconds), max(machines) + 1, may_accumulate(state, report)).deal()
+    limit = limit_cycle(config, state, report.data)
+    turns = Dealer(pad_times(seconds), max(machines) + 1, may_accumulate(state, report), limit=limit).deal()
     computing = max(turns[machine] * own for machine, own in seconds.items())
     work = _describe_work(state, computing, report.data.recipe.micro_batches * max(turns))
+    work = replace(work, efficiency=costs.find_efficiency(state.use.noise_scale, sum(turns)))
     return costs.spread_over_cycle(work, sum(turns), report.data.steps_per_epoch)

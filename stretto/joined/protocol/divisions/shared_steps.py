@@ -297,6 +297,7 @@ class SharedSteps:
             steps=until - order.global_step,
             shortening=rates.shortening_of(state.factor) if self._has_local_turns(state) else order.shortening,
             turns_since=sharing.turns_since,
+            measures_noise=use.decision.needs_noise,
             assignments=sharing.assignments,
             fast_forward_until=settled if settled > order.global_step else 0,
             calls_before_admission=sharing.calls_before_admission,

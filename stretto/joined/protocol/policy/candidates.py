@@ -7,7 +7,14 @@ from typing import Final
 
 from stretto.hooks.messages.data import DataState
 from stretto.hooks.shared.recipes import Recipe
-from stretto.joined.protocol.policy.constants import LEAST_STEPS_LEFT, MAX_QUANTIZATIONS, SHORT_RUN
+from stretto.joined.protocol.policy.constants import (
+    EFFICIENCY,
+    FIRST_TURN,
+    LEAST_STEPS_LEFT,
+    MAX_QUANTIZATIONS,
+    SHORT_RUN,
+)
+from stretto.joined.protocol.policy.costs import find_efficiency
 from stretto.joined.protocol.policy.values import LEAST_BITS, LOCAL_STEPS, Candidate, Measurements, Permissions, Way
 
 _ENDLESS_EPOCH: Final = 1_000_000
@@ -28,12 +35,24 @@ def list_candidates(measured: Measurements, allowed: Permissions) -> list[Candid
 
 def _is_allowed(way: Way, measured: Measurements, allowed: Permissions) -> bool:
     if way == "turns":
-        return allowed.may_change_model and (measured.has_taken_turns or may_begin_turns(measured))
+        return allowed.may_change_model and measured.is_noisy and may_begin_turns(measured)
     return allowed.may_change_model or measured.is_slice_timed or not measured.slices_batch_norm
 
 
 def may_begin_turns(measured: Measurements) -> bool:
-    return measured.step >= SHORT_RUN
+    return measured.step >= FIRST_TURN and measured.step + measured.steps_left > SHORT_RUN
+
+
+def count_useful_batches(noise_scale: float, most: int, present: int) -> int:
+    """Return how many batches one update may combine. The ``present`` number stays with less noise.
+
+    >>> [count_useful_batches(noise_scale, 8, present=1) for noise_scale in (1.9, 2, 5, 8, 1000)]
+    [1, 2, 3, 4, 8]
+    >>> count_useful_batches(5, 8, present=4)
+    4
+    """
+    least = {count: EFFICIENCY.stay if count <= present else EFFICIENCY.begin for count in range(1, most + 1)}
+    return max(count for count, needed in least.items() if find_efficiency(noise_scale, count) >= needed)
 
 
 def least_bits(all_reduces: int, *, orthogonalizes: bool) -> int:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from stretto.hooks.shared.tiles import EXACT
 from stretto.joined.protocol.policy import constants
 from stretto.joined.protocol.policy.candidates import list_candidates
-from stretto.joined.protocol.policy.costs import predict, time_all_reduce
+from stretto.joined.protocol.policy.costs import predict, predict_progress, time_all_reduce
 from stretto.joined.protocol.policy.values import Candidate, DivisionDecision, Measurements, Permissions
 
 
@@ -27,15 +27,24 @@ def choose(measured: Measurements, allowed: Permissions, present: DivisionDecisi
     return DivisionDecision(
         candidate=best,
         step=measured.step,
-        seconds=times[best],
+        seconds=predict(measured, best),
         otherwise=min(others, default=0.0),
         gain_of_fastest=0.0 if allowed.may_change_model else _find_gain_of_fastest(measured, best),
+        needs_noise=_needs_noise(measured, allowed, present),
         lost=lost if best == own else 0.0,
     )
 
 
 def _predict_all(measured: Measurements, allowed: Permissions) -> dict[Candidate, float]:
-    return {candidate: predict(measured, candidate) for candidate in list_candidates(measured, allowed)}
+    return {one: predict_progress(measured, one) for one in list_candidates(measured, allowed)}
+
+
+def _needs_noise(measured: Measurements, allowed: Permissions, present: DivisionDecision) -> bool:
+    """The noise is measured from the start, so that it is known by the first turn."""
+    if allowed.way or not allowed.may_change_model or "turns" not in measured.work:
+        return False
+    noisy = replace(measured, is_noisy=True, step=max(measured.step, constants.FIRST_TURN))
+    return present.needs_noise or _find_best(noisy, _predict_all(noisy, allowed), present.candidate).way == "turns"
 
 
 def _find_best(measured: Measurements, times: Mapping[Candidate, float], present: Candidate) -> Candidate:
@@ -66,7 +75,7 @@ def _find_margin(measured: Measurements, earlier: Candidate, later: Candidate, p
     if later.way == earlier.way:
         return margin.stay if present.bits <= later.bits else margin.begin
     if later.way == "turns":
-        margin = constants.FASTEST_GAIN
+        margin = constants.TURNS_GAIN
     elif measured.slices_batch_norm:
         margin = constants.BATCH_NORM_GAIN
     return margin.stay if present.way == later.way else margin.begin
@@ -91,9 +100,9 @@ def _repays(measured: Measurements, times: Mapping[Candidate, float], present: C
 
 
 def _find_gain_of_fastest(measured: Measurements, chosen: Candidate) -> float:
-    later = measured
+    later = replace(measured, is_noisy=True)
     if not 0 < measured.last_step <= constants.SHORT_RUN:
-        later = replace(measured, step=max(measured.step, constants.SHORT_RUN), steps_left=constants.LONG_RUN)
+        later = replace(later, step=max(measured.step, constants.SHORT_RUN), steps_left=constants.LONG_RUN)
     times = _predict_all(later, Permissions(may_change_model=True))
     best = _find_best(later, times, chosen)
     return measured.alone / times[best] if best.needs_permission else 0.0

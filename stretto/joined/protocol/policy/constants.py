@@ -16,8 +16,12 @@ CLEAR_GAIN: Final = Margin(1.1, 1.01)
 """For more machines or fewer bits. It exceeds the noise of a step's time."""
 BATCH_NORM_GAIN: Final = Margin(1.2, 1.01)
 """Slices change its statistics, and one machine does not undo that."""
+TURNS_GAIN: Final = Margin(1.3, 1.1)
+"""Turns train another model. Their gain counts in progress, and so already lacks what a larger batch wastes."""
+EFFICIENCY: Final = Margin(0.75, 0.65)
+"""The part of its progress that a step must keep with turns. The loop makes no further steps for the rest."""
 FASTEST_GAIN: Final = Margin(1.5, 1.2)
-"""Turns and local steps may cost quality."""
+"""Local steps may cost quality."""
 LOCAL_GAIN: Final = Margin(2.5, 2.0)
 """Over turns that pay. Local steps harm a model more than larger batches do."""
 
@@ -33,8 +37,10 @@ PATIENCE: Final = 0.01
 """A run first loses this part of its time so far, or a minute. So a brief jam changes nothing."""
 LEAST_STEPS_LEFT: Final = 100
 """Few loops end sooner."""
+FIRST_TURN: Final = 500
+"""Early updates matter most, also where the gradients are noisy."""
 SHORT_RUN: Final = 2000
-"""Early updates matter most, so these steps get no turns. A run with fewer keeps its epochs, if it can."""
+"""A run of so few steps needs them all, whatever its noise. It gets no turns, and keeps its epochs if it can."""
 LONG_RUN: Final = 100_000
 """Advice for a run of unknown length is for so many steps."""
 

@@ -22,6 +22,17 @@ def predict(measured: Measurements, candidate: Candidate) -> float:
     return max(work.computing * work.per_step, update * work.per_step + work.excess)
 
 
+def predict_progress(measured: Measurements, candidate: Candidate) -> float:
+    """Return the seconds for as much progress as the script makes in a step alone."""
+    efficiency = 1.0 if candidate.way == "alone" else measured.work[candidate.way].efficiency
+    return predict(measured, candidate) / efficiency
+
+
+def find_efficiency(noise_scale: float | None, batches: int) -> float:
+    """Return the progress of an update of so many batches, over that of as many steps (McCandlish et al., 2018)."""
+    return 1.0 if noise_scale is None else (1 + noise_scale) / (batches + noise_scale)
+
+
 def time_all_reduce(measured: Measurements, bits: int, hidden: float = 0.0) -> float:
     """All buckets but the last can travel in the ``hidden`` seconds of a backward pass."""
     bits = max(bits, min(measured.sizes))

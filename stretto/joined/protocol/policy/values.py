@@ -47,6 +47,7 @@ class UpdateWork(Struct, frozen=True, kw_only=True):
     Attributes:
         hidden: the time of a backward pass in which gradients can travel.
         per_step: the updates for each step of the script.
+        efficiency: how much of a step's progress it keeps, by the gradient noise.
         excess: how much longer than predicted a step has taken, if the run has been divided in this way.
     """
 
@@ -54,6 +55,7 @@ class UpdateWork(Struct, frozen=True, kw_only=True):
     all_reduces: int = 1
     hidden: float = 0.0
     per_step: float = 1.0
+    efficiency: float = 1.0
     excess: float = 0.0
 
 
@@ -68,6 +70,7 @@ class Measurements(Struct, frozen=True, kw_only=True):
         last_step: 0 if it is not known.
         slices_batch_norm, is_slice_timed: whether shared steps would, and whether their ``computing`` is no guess.
         has_spares: whether the other machines have stopped their scripts.
+        is_noisy: whether the gradients are known to be noisy enough for turns.
         suits_epochs: whether divided epochs are better advice than local steps.
     """
 
@@ -82,7 +85,7 @@ class Measurements(Struct, frozen=True, kw_only=True):
     slices_batch_norm: bool = False
     is_slice_timed: bool = True
     has_spares: bool = False
-    has_taken_turns: bool = False
+    is_noisy: bool = False
     suits_epochs: bool = False
 
 
@@ -92,7 +95,8 @@ class DivisionDecision(Struct, frozen=True, kw_only=True):
     Attributes:
         seconds: predicted for a step; 0 before the first choice.
         otherwise: the same for the best other way that keeps the model; 0 if there is none.
-        gain_of_fastest: the speedup of a long run with that option; 0 if the run has it, or would not use it.
+        gain_of_fastest: the most that this option could speed up a long run; 0 if the run has it, or would not use it.
+        needs_noise: whether turns would pay, now or earlier, if the gradients were noisy enough.
         lost: what a better candidate would have saved, while the run waits whether that lasts.
     """
 
@@ -101,4 +105,5 @@ class DivisionDecision(Struct, frozen=True, kw_only=True):
     seconds: float = 0.0
     otherwise: float = 0.0
     gain_of_fastest: float = 0.0
+    needs_noise: bool = False
     lost: float = 0.0

@@ -35,7 +35,7 @@ class History(Struct, kw_only=True):
     away: float = 0.0
     pausing: float = 0.0
     alone: float = 0.0
-    untimed: int = 0
+    untimed: float = 0
     losses: list[tuple[int, float]] = []
     traffic: Traffic = Traffic()
 

@@ -267,6 +267,8 @@ class Notices:
             self._say(describe_end_of_turns(plan.state, plan.participants))
         elif use.trainer is None and _has_divided(plan.state, config):
             self._say_start(plan, config)
+        if plan.state.sharing.has_turns and (harm := plan.participants[0].report.data.turn_harm):
+            self._say_once(f"turns may harm this training, since {harm}; leave --divide turns out")
         self._has_named_turns = use.takes_turns and (self._has_named_turns or plan.state.sharing.has_turns)
         self._use = use
 

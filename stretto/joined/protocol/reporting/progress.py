@@ -10,8 +10,10 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from stretto.hooks.shared.assignments import assignment_at
 from stretto.joined.protocol.attendance import is_active, is_current
 from stretto.joined.protocol.divisions import Division, division_of, sync_mode_of
+from stretto.joined.protocol.policy.costs import find_efficiency
 from stretto.joined.protocol.replicas import ReplicaState
 from stretto.joined.protocol.reporting.advice import advise
 from stretto.joined.protocol.reporting.history import History
@@ -136,7 +138,7 @@ class Progress:
             self._advice_for_sharing = "" if state.sharing.turns_since else advice
             if _is_timed(report) and (speed := division.measure_pace(state, report).alone):
                 self._speeds_alone[number] = speed
-        self._add_times(work, reports)
+        self._add_times(work * find_efficiency(state.use.noise_scale, _count_batches(before)), reports)
         self._add_round_end(state, epoch, work)
 
     def _add_losses(self, reports: Sequence[Report], step: int) -> None:
@@ -159,7 +161,7 @@ class Progress:
         self._efforts = {machine: report.effort for machine, report in reports.items()}
         return pauses or [0.0], max(0.0, min(alone, default=0.0))  # (what not all scripts spend is a disturbance)
 
-    def _add_times(self, work: int, reports: Mapping[int, Report]) -> None:
+    def _add_times(self, work: float, reports: Mapping[int, Report]) -> None:
         """The time counts from the beginning of the first round, so the steps before that round do not count."""
         now = self._now()
         history = self._history
@@ -300,6 +302,12 @@ class Progress:
             return text
         mean = sum(loss for _, loss in losses) / len(losses)
         return f"{text}; from step {losses[0][0]:,} on, the training loss was about {mean:.3g}"
+
+
+def _count_batches(state: RunState) -> int:
+    """Return how many an update has combined in the steps after this round."""
+    assignments = state.sharing.assignments
+    return assignment_at(assignments, state.global_step + 1).cycle_length if assignments else 1
 
 
 def _count_steps(state: RunState) -> int:

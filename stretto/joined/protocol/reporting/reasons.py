@@ -73,6 +73,7 @@ _SENTENCES: Final = {
         "stop by its steps or by an evaluation"
     ),
     Cause.TOOK_TURNS: "the machines took turns from step {:,} on, with fewer and larger updates",
+    Cause.PAIRED_BATCHES: "a few updates combined two batches, to measure the gradient noise for --fastest",
     Cause.WRONG_GRADIENTS: "it computes other gradients than another machine from the same samples; check its hardware",
     Cause.SAVED: "{}",
 }

@@ -5,7 +5,6 @@ from __future__ import annotations
 from stretto.hooks.messages.data import DataState
 from stretto.hooks.shared.reasons import Reason
 from stretto.joined.protocol.policy.candidates import may_divide_epochs
-from stretto.joined.protocol.policy.constants import SHORT_RUN
 from stretto.joined.protocol.policy.values import DivisionDecision
 from stretto.joined.protocol.reporting.reasons import since
 from stretto.joined.protocol.run_state import RunConfig
@@ -34,11 +33,13 @@ def advise_sharing(data: DataState, config: RunConfig, decision: DivisionDecisio
     """Idle machines cost money."""
     if gain := decision.gain_of_fastest:
         return (
-            f"With --fastest, a long run would be about {gain:.1f} times as fast later on, but train another model. "
-            "To change to that, stop the run, and repeat its command with --resume --fastest"
+            f"With --fastest, a long run could be up to {gain:.1f} times as fast later on, but would train another "
+            "model. To change to that, stop the run, and repeat its command with --resume --fastest"
         )
     if not (data.recipe.turn_obstacle or config.keeps_training):
-        return f"Turns begin after step {SHORT_RUN:,} if they then save a minute; --divide turns takes them at once"
+        if data.turn_harm:
+            return f"They take no turns, since {data.turn_harm}"
+        return "A long run takes turns once its gradients are noisy enough; --divide turns takes them at once"
     if 0 < decision.otherwise < decision.seconds or (data.has_batch_norm and not data.pass_seconds):
         return "--divide steps uses all machines"
     advice = "Sharing would need more samples in a step, or a faster network"

@@ -1,0 +1,79 @@
+"""Lets a rank without an all-reduce measure the gradient noise, by making one update for two batches now and then."""
+
+from __future__ import annotations
+
+import math
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from ...calls.parking import can_park
+from ...data.rank_data import RankData
+from ...shared.reasons import Cause, because
+from ...shared.shortcuts import TURN_TAKING
+from ...shared.torch_internals import multiply_all
+from .exchange import GradientExchange
+from .tiled import TiledGradients, parameters_of
+
+_LEAST_PAUSE: Final = 8
+_PAUSE_GROWTH: Final = 16
+"""The pause between two pairs is the steps so far divided by this. So 100,000 steps have about 120 pairs."""
+
+
+class BatchPairs:
+    """The first batch of a pair gets no update, so that the second one has the same weights."""
+
+    def __init__(self, data: RankData, gradients: GradientExchange) -> None:
+        self._data = data
+        self._controller = data.controller
+        self._gradients = gradients
+        self._firsts = WeakKeyDictionary[Optimizer, tuple[float, dict[Tensor, Tensor]]]()
+        """The norm and the gradients of a first batch."""
+        self._first_step = 0
+
+    def before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any] | None:
+        """Call it for a step that may update. Return its arguments, if they are to change."""
+        controller = self._controller
+        if not controller.orders.latest.measures_noise or controller.all_reduce.is_needed:
+            self._firsts.clear()
+            return None
+        if optimizer in self._firsts:
+            return self._gradients.after_gradients(optimizer, args, kwargs, self._combine)
+        step = controller.counter.current_step
+        is_due = step >= self._first_step + max(_LEAST_PAUSE, step // _PAUSE_GROWTH)
+        is_last = self._data.ends_epoch or 0 < controller.training.last_step <= step
+        if is_due and not is_last and self._data.shortcuts.begin(TURN_TAKING):
+            self._first_step = step
+        elif not self._firsts or step != self._first_step:  # (a further optimizer)
+            return None
+        return self._gradients.after_gradients(optimizer, args, kwargs, self._keep)
+
+    @torch.no_grad()
+    def _keep(self, optimizer: Optimizer) -> None:
+        if not 0 < (norm := _measure(optimizer)) < math.inf:
+            return
+        kept = {p: p.grad for p in parameters_of([optimizer]) if p.grad is not None}
+        self._firsts[optimizer] = norm, {p: x.cpu() if can_park(x) else x.clone() for p, x in kept.items()}
+        self._gradients.withhold(optimizer)
+        self._controller.training.note_deviation(because(Cause.PAIRED_BATCHES))
+
+    @torch.no_grad()
+    def _combine(self, optimizer: Optimizer) -> None:
+        """As in AdaScale, noisy gradients are added up, and equal ones count once. So no update is unusually long."""
+        first_norm, first = self._firsts.pop(optimizer)
+        single = math.hypot(first_norm, _measure(optimizer)) / math.sqrt(2)
+        for p, gradient in first.items():
+            p.grad = gradient.to(p.device) if p.grad is None else p.grad + gradient.to(p.device)
+        mean = _measure(optimizer) / 2
+        self._gradients.noise.add(self._first_step, (1, single), (2, mean))
+        if single < math.sqrt(2) * mean:
+            multiply_all([p.grad for p in parameters_of([optimizer]) if p.grad is not None], (single / mean) ** 2 / 2)
+        if not (self._firsts or self._controller.training.has_taken_turns):
+            self._data.shortcuts.end(TURN_TAKING)
+
+
+def _measure(optimizer: Optimizer) -> float:
+    return TiledGradients([optimizer]).measure_norm()
