@@ -4,7 +4,6 @@ import os
 import subprocess
 import sys
 
-import pytest
 import torch
 from support.devices import DEVICE, PYTHONPATH
 from torch import nn
@@ -45,7 +44,6 @@ def train(machine):
     torch.save([kinds, errors], f"{machine}.pt")
 
 
-@pytest.mark.proof
 def test_logits_are_left_out_until_the_loop_reads_them(tmp_path):
     join = [sys.executable, "-m", "stretto", "join", "--local=2", "--divide=turns", "--"]
     environ = os.environ | {"PYTHONPATH": PYTHONPATH}

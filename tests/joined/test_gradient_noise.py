@@ -30,11 +30,18 @@ class Linear(nn.Module):
         return -(x @ self.weight)
 
 
+class Derived(torch.optim.SGD):
+    def step(self, closure=None):
+        return super().step(closure)
+
+
 def train(_, machine, noise_scale, habit=""):
     torch.manual_seed(0)
     samples = 1 + (noise_scale * BATCH) ** 0.5 * torch.randn(STEPS * BATCH, WIDTH)
     model = Linear()
     optimizer = torch.optim.SGD(model.parameters(), 1.0, momentum=0.99 if habit == "momentum" else 0)
+    if habit == "subclass":  # The hooks then see two steps, one inside the other.
+        optimizer = Derived(model.parameters(), 1.0)
     scaler = torch.amp.GradScaler("cpu", growth_interval=7, init_scale=1.0, enabled=habit == "scaler")
     norms = []
     for x in DataLoader(samples, BATCH, shuffle=True):
@@ -77,7 +84,7 @@ def run(join, monkeypatch, tmp_path):
 
 
 @pytest.mark.sampled(3)
-@pytest.mark.parametrize("habit", ["", "scaler", "closure"])
+@pytest.mark.parametrize("habit", ["", "scaler", "closure", "subclass"])
 @pytest.mark.parametrize("way", ["alone", "steps", "turns"])
 def test_each_division_finds_the_noise_scale(run, monkeypatch, way, habit):
     scripted_policy.follow(monkeypatch, lambda _: way, needs_noise=True)
@@ -108,10 +115,8 @@ def test_idle_steps_show_the_norms_before_and_after_each_clipping(run):
 
 
 def test_forced_turns_warn_of_an_optimizer_without_a_rule(run):
-    assert (
-        "turns may harm this training, since the optimizer"
-        in run("--divide=turns", noise_scale=3, habit="momentum")[0].said
-    )
+    ended, _ = run("--divide=turns", noise_scale=3, habit="momentum")
+    assert "turns may harm this training, since the optimizer" in ended.said
 
 
 if __name__ == "__main__":

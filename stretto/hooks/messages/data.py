@@ -126,7 +126,7 @@ class DataState(Message):
 
     @property
     def turn_harm(self) -> str:
-        """Why turns are possible but harmful, so that only ``--divide turns`` takes them; a clause, or nothing."""
+        """Why turns are possible but harmful, so that ``--fastest`` takes none; a clause, or nothing."""
         if self.fills_table:
             return "the loop fills a table with a row for each sample, and each machine would fill only its own rows"
         if self.most_batches == 1:

@@ -302,7 +302,7 @@ class Rank:
         if (self._optimizers[optimizer], 0) not in self._parameter_sets.values() and get_worker_info() is None:
             points.FIRST_UPDATE.fire(optimizer)
         parameters = self._find_parameter_set(optimizer)
-        if self._outermost is None:
+        if is_outermost := self._outermost is None:
             self._outermost = optimizer
             self._updated = parameters
             self._latest = ref(optimizer)
@@ -330,7 +330,7 @@ class Rank:
             return self.gradients.after_gradients(optimizer, args, kwargs, self.gradients.withhold)
         if not orders.may_update(parameters):
             self.gradients.withhold(optimizer)
-        elif optimizer is self._outermost and (paired := self._pairs.before_step(optimizer, args, kwargs)):
+        elif is_outermost and (paired := self._pairs.before_step(optimizer, args, kwargs)):
             return self._randomness.before_step(optimizer, *paired) or paired
         return self._randomness.before_step(optimizer, args, kwargs)
 
@@ -610,7 +610,7 @@ class Rank:
             optimizer_calls=controller.counter.calls.count,
             data=replace(
                 self._data.describe(),
-                noise_scale=self.gradients.noise.estimate(),
+                noise_scale=self.gradients.noise.estimate(controller.counter.global_step),
                 most_batches=self._learning_rates.most_batches,
             ),
             has_loaded_state=self._has_loaded_state,

@@ -87,8 +87,8 @@ class Reason(Message):
         return self.cause is Cause.INEXACT_SLICES
 
     def replaces(self, earlier: Reason | None) -> bool:
-        """Return whether a run tells this deviation. It tells the first one, unless that was a doubt, or slight."""
-        return earlier is None or earlier.cause is Cause.PAIRED_BATCHES or (earlier.is_doubt and not self.is_doubt)
+        """Return whether a run tells this deviation. It tells the first one, unless that was only a doubt."""
+        return earlier is None or (earlier.is_doubt and not self.is_doubt)
 
 
 def because(cause: Cause, *details: str | int | float) -> Reason:

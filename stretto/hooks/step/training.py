@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from ..settings import Settings
 from ..shared.features import Feature
 from ..shared.reasons import Cause, Reason
 from ..shared.recipes import Recipe
 from .divisions import FEATURES, RankDivision, choose_division, choose_later_division
-
-_WITHOUT_SHARING: Final = (Cause.LACKS_STATE, Cause.OTHER_TRAINING, Cause.PAIRED_BATCHES)
 
 
 class ScriptTraining:
@@ -39,12 +35,12 @@ class ScriptTraining:
         self.draws_batches = False
         self.has_taken_turns = False
         self._deviation: Reason | None = None
-        self._deviation_alone: Reason | None = None
+        self._lack_of_state: Reason | None = None
 
     @property
     def deviation(self) -> Reason | None:
         """Why an adapter doubts that the script trains as it does without Stretto. Most causes need shared work."""
-        return self._deviation_alone if self.is_alone else self._deviation
+        return self._lack_of_state if self.is_alone else self._deviation
 
     @property
     def may_lack_micro_batches(self) -> bool:
@@ -105,8 +101,8 @@ class ScriptTraining:
     def note_deviation(self, reason: Reason) -> None:
         if reason.replaces(self._deviation):
             self._deviation = reason
-        if reason.cause in _WITHOUT_SHARING and reason.replaces(self._deviation_alone):
-            self._deviation_alone = reason
+        if reason.cause in (Cause.LACKS_STATE, Cause.OTHER_TRAINING):
+            self._lack_of_state = self._lack_of_state or reason
 
     def note_turns(self) -> None:
         self.has_taken_turns = True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Final
+from weakref import ref
 
 import torch
 from torch import Tensor
@@ -22,10 +23,10 @@ class RepeatedClips:
         self._calls: list[tuple[Tensor, float]] = []  # Each has its norm and its limit.
         self._recorded_step = self._repeated_step = 0
         self._repeated = 0
-        self._applied: list[tuple[Sequence[Tensor], Tensor, float]] = []
+        self._applied: list[tuple[list[ref[Tensor]], Tensor, float]] = []
 
-    def restart(self) -> None:
-        """Call it before new gradients are computed."""
+    def forget_gradients(self) -> None:
+        """Call it before new ones are computed."""
         self._applied = []
 
     def record(self, step: int, parameters: Sequence[Tensor], norm: Tensor, limit: float) -> None:
@@ -34,7 +35,7 @@ class RepeatedClips:
             self._calls = []
             self._applied = []
         self._calls.append((norm.detach().clone(), limit))
-        self._applied.append((parameters, *self._calls[-1]))
+        self._applied.append(([*map(ref, parameters)], *self._calls[-1]))
 
     def repeat(self, step: int, parameters: Sequence[Tensor]) -> Tensor:
         """Clip these parameters as the same call has, and return its norm."""
@@ -44,14 +45,14 @@ class RepeatedClips:
             return torch.zeros(())
         norm, limit = self._calls[self._repeated % len(self._calls)]
         _scale(parameters, _find_factor(norm, limit))
-        self._applied.append((parameters, norm, limit))
+        self._applied.append(([*map(ref, parameters)], norm, limit))
         return norm.clone()
 
     def undo(self) -> None:
         """Give the gradients that an idle step shows the size that they had before the clipping."""
         while self._applied:
-            parameters, norm, limit = self._applied.pop()
-            _scale(parameters, 1 / _find_factor(norm, limit))
+            references, norm, limit = self._applied.pop()
+            _scale([p for find in references if (p := find()) is not None], 1 / _find_factor(norm, limit))
 
 
 def _find_factor(norm: Tensor, limit: float) -> float:

@@ -33,7 +33,7 @@ class TurnGradients:
         self._has_bypassed_scaler = False
 
     def watch(self) -> None:
-        """Call it before the first step, so that the first idle one has norms to show."""
+        """Follow the clipping from the first step of any run, so that the first idle step has norms to show."""
         points.CLIP_NORM.set(Feature.TURN_TAKING, self._clip_norm)
 
     def install(self) -> None:
@@ -45,7 +45,7 @@ class TurnGradients:
     def begin_computing(self) -> None:
         """Free the memory that the step needs."""
         self._latest = []
-        self._clips.restart()
+        self._clips.forget_gradients()
         if (turn := self._controller.orders.turn) is None or not turn.earlier:
             self._sum = EarlierSum()
 
@@ -94,7 +94,8 @@ class TurnGradients:
         if self._controller.all_reduce.skips_update:
             return self._clips.repeat(step, parameters if self._controller.work.is_idle else [])
         norm = proceed(parameters, max_norm, *args, **kwargs)
-        self._clips.record(step, parameters, norm, max_norm)
+        has_turns = self._controller.orders.expects_turns
+        self._clips.record(step, parameters if has_turns else [], norm, max_norm)
         return norm
 
     def _step_scaler(self, proceed: Function, scaler: Any, /, optimizer: Any, *args: Any, **kwargs: Any) -> Any:

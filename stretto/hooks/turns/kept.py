@@ -20,7 +20,7 @@ from ..shared.torch_internals import count_writes
 _SMALL: Final = 1 << 16
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)  # (with a __dict__, it would count as a container)
 class LeftOut:
     """A tensor that was not kept, with its ``number`` among those of its containers."""
 

@@ -36,7 +36,7 @@ _USUAL_LENGTH: Final = 2000
 _START_SECONDS: Final = 2.0
 _START_DELAYS: Final = 100
 _NOISY_FROM: Final = 2000
-"""A forecast is too short to measure the gradient noise, which grows. It takes turns to be useful from this step on."""
+"""A forecast is too short to measure the gradient noise, which grows. It assumes enough of it from this step on."""
 _GROWTH: Final = 1.05
 """The policy is asked again whenever the run has grown by this factor."""
 

@@ -72,12 +72,12 @@ def _explain_spares(rows: Sequence[RunEstimate]) -> Iterator[str]:
 def _explain_turns(profile: ScriptProfile, rows: Sequence[RunEstimate]) -> Iterator[str]:
     if any(row.has_turns for row in rows):
         yield "With turns, the script keeps its steps, but the model gets fewer and larger updates."
-        yield "Not measured: the gradient noise. Without enough of it, turns reach a loss less soon than they end."
+        yield "Not measured: the gradient noise. With too little of it, turns end sooner, but at a higher loss."
     elif profile.turn_obstacle and any(row.trains_alone for row in rows):
         yield f"The machines cannot take turns, since {profile.turn_obstacle}."
     if starts := [row.turns_after for row in rows if row.turns_after]:
         counted = "" if profile.steps_left else " The table is for later steps; --steps N counts all."
-        yield f"Turns are taken to begin after step {min(starts):,}; --divide turns takes them at once.{counted}"
+        yield f"The forecast lets turns begin after step {min(starts):,}; --divide turns takes them at once.{counted}"
 
 
 def _warn_of_local_steps(profile: ScriptProfile, rows: Sequence[RunEstimate]) -> Iterator[str]:

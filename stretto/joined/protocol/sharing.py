@@ -32,6 +32,7 @@ class Sharing(Struct, frozen=True, kw_only=True):
         has_own_loop: whether the script's own code sees each machine's losses and batches, and may decide by them.
         turns_since: the step in which the machines have first taken turns.
         pending_steps: how many steps before the latest round were still waiting for the update of their cycle.
+        has_paired_batches: whether a lone script has combined some, to measure the gradient noise.
     """
 
     assignments: tuple[Assignment, ...] = ()
@@ -51,6 +52,7 @@ class Sharing(Struct, frozen=True, kw_only=True):
     has_own_loop: bool = False
     turns_since: int | None = None
     pending_steps: int = 0
+    has_paired_batches: bool = False
 
     @property
     def has_turns(self) -> bool:

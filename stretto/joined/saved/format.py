@@ -126,6 +126,7 @@ class SavedSharing(Struct, frozen=True):
     had_other_data: bool = field(default=False, name="is_rough")
     turns_since: int | None = None
     pending_steps: int = 0
+    has_paired_batches: bool = False
 
 
 class SavedTiming(Struct):

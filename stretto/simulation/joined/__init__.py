@@ -13,7 +13,7 @@ The checks of docs/details/joined-simulation.md have these tolerances and except
 * The samples are not checked after a script has begun the count of the shared steps anew.
 * If all scripts start anew inside a cycle of turns, they may repeat its batches with local steps, or on one machine.
 * A resume from the script's own checkpoint inside a cycle may miss some batches without counting them.
-* If a script saves inside a cycle, a mean may count a machine that has had no turn since the last one.
+* If a script saves inside a cycle, a machine that has had no turn since the last mean keeps its weight in it.
 * A batch that all machines compute between their turns counts once.
 * A script without a part of a step repeats a batch or two samples, which the simulator does not count.
 """

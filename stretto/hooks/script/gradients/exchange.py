@@ -48,6 +48,11 @@ def _is_closure(x: object) -> bool:
     return callable(x) and not isinstance(x, torch.nn.Module)
 
 
+def has_closure(args: Any, kwargs: Any) -> bool:
+    """Return whether these arguments of an optimizer's ``step()`` have one."""
+    return any(map(_is_closure, (*args[1:], *kwargs.values())))
+
+
 def load_kernels(path: str) -> CDLL | None:
     """The script's Python may have another C library. PyTorch then computes the same bits, more slowly."""
     try:
@@ -392,7 +397,7 @@ class GradientExchange:
         def wrap(x: Any) -> Any:
             return partial(compute_and_act, x) if _is_closure(x) else x
 
-        if not any(map(_is_closure, (*args[1:], *kwargs.values()))):
+        if not has_closure(args, kwargs):
             act(optimizer)
         return (*args[:1], *map(wrap, args[1:])), {key: wrap(x) for key, x in kwargs.items()}
 

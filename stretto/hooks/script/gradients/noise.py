@@ -15,6 +15,7 @@ _LEAST_SAMPLES: Final = 8
 _MEMORY: Final = 32
 _RECENT_PART: Final = 0.5
 """The noise grows during a training, so only samples from this part of its steps count."""
+_FRESH_PART: Final = 0.8
 _LARGEST: Final = 1000.0
 
 
@@ -24,7 +25,7 @@ class NoiseScale:
     >>> noise = NoiseScale()
     >>> for step in range(100, 108):
     ...     noise.add(step, (1, math.sqrt(1 + 6 / 1)), (4, math.sqrt(1 + 6 / 4)))
-    >>> round(noise.estimate(), 2)
+    >>> round(noise.estimate(107), 2)
     6.0
     """
 
@@ -43,9 +44,9 @@ class NoiseScale:
         while len(self._samples) > _LEAST_SAMPLES and self._samples[0][0] < _RECENT_PART * step:
             self._samples.popleft()
 
-    def estimate(self) -> float | None:
-        """Return it in batches; None without enough samples."""
-        if len(self._samples) < _LEAST_SAMPLES:
+    def estimate(self, step: int) -> float | None:
+        """Return it in batches; None without enough samples, or if the rank has long had no batch of its own."""
+        if len(self._samples) < _LEAST_SAMPLES or self._samples[-1][0] < _FRESH_PART * step:
             return None
         _, variance, signal = map(math.fsum, zip(*self._samples, strict=True))
         return max(0.0, variance) / max(signal, variance / _LARGEST)

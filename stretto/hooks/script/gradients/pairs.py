@@ -12,10 +12,9 @@ from torch.optim import Optimizer
 
 from ...calls.parking import can_park
 from ...data.rank_data import RankData
-from ...shared.reasons import Cause, because
 from ...shared.shortcuts import TURN_TAKING
 from ...shared.torch_internals import multiply_all
-from .exchange import GradientExchange
+from .exchange import GradientExchange, has_closure
 from .tiled import TiledGradients, parameters_of
 
 _LEAST_PAUSE: Final = 8
@@ -44,12 +43,19 @@ class BatchPairs:
             return self._gradients.after_gradients(optimizer, args, kwargs, self._combine)
         step = controller.counter.current_step
         is_due = step >= self._first_step + max(_LEAST_PAUSE, step // _PAUSE_GROWTH)
-        is_last = self._data.ends_epoch or 0 < controller.training.last_step <= step
-        if is_due and not is_last and self._data.shortcuts.begin(TURN_TAKING):
+        if is_due and self._has_next_step(step) and TURN_TAKING not in self._data.shortcuts.disabled:
             self._first_step = step
         elif not self._firsts or step != self._first_step:  # (a further optimizer)
             return None
+        if has_closure(args, kwargs):  # SAM would begin with the gradients so far, and then find none to go back by.
+            self._gradients.withhold(optimizer)
         return self._gradients.after_gradients(optimizer, args, kwargs, self._keep)
+
+    def _has_next_step(self, step: int) -> bool:
+        """A save or the end of the training would lack the first batch."""
+        controller = self._controller
+        is_before_sync = controller.syncs.steps_since_sync + 1 >= (controller.orders.latest.steps or 0)
+        return not (is_before_sync or self._data.ends_epoch or 0 < controller.training.last_step <= step)
 
     @torch.no_grad()
     def _keep(self, optimizer: Optimizer) -> None:
@@ -58,7 +64,7 @@ class BatchPairs:
         kept = {p: p.grad for p in parameters_of([optimizer]) if p.grad is not None}
         self._firsts[optimizer] = norm, {p: x.cpu() if can_park(x) else x.clone() for p, x in kept.items()}
         self._gradients.withhold(optimizer)
-        self._controller.training.note_deviation(because(Cause.PAIRED_BATCHES))
+        self._data.shortcuts.begin(TURN_TAKING)
 
     @torch.no_grad()
     def _combine(self, optimizer: Optimizer) -> None:

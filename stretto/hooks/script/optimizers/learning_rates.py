@@ -73,6 +73,7 @@ class LearningRates:
         if optimizer not in self._changes:  # (else it calls the step of its base class)
             self._wrappers.update(self._changes)
             changes = self._changes[optimizer] = []
+            self._sets_rate.setdefault(optimizer, {})
             given = dict(enumerate(resume.rates.get(name, ())))
             for number, limit in enumerate(limits):
                 if (rate := given.get(number)) is None or resume.rates_are_limits:
@@ -96,13 +97,13 @@ class LearningRates:
 
     @property
     def most_batches(self) -> int:
-        """For how many steps an update can stand. A group that sets its own rate gets no settings for that."""
+        """For how many steps an update can stand. A group that sets its own rate, or has none, gets no settings."""
         found = [
-            count_most_batches(optimizer, group) if not sets_rate[id(group)] else 1
+            1 if sets_rate.get(id(group), True) else count_most_batches(optimizer, group)
             for optimizer, sets_rate in self._sets_rate.items()
             if optimizer not in self._wrappers and self._factor is None
             for group in optimizer.param_groups
-            if id(group) in sets_rate
+            if id(group) in sets_rate or group.get("lr") is None
         ]
         return min(found, default=MOST_BATCHES)
 

@@ -159,6 +159,8 @@ class RoundDecider:
         if must_wait and use.trainer is None and not self._is_settled(state):
             return _update(state, needs_timing=present == "alone")
         state = apply(state, events.DivisionDecided(decision))
+        if decision.needs_noise and (way == "alone" or use.trainer is not None):
+            state = apply(state, events.SharingUpdated(replace(state.sharing, has_paired_batches=True)))
         if way == "turns" != present:  # The speeds at slices say little about whole batches.
             speeds = {machine: (1 / whole, self._step) for machine, whole in use.times.whole.items()}
             state = apply(state, events.SharingUpdated(replace(state.sharing, speeds=speeds)))

@@ -115,7 +115,7 @@ def _share_step(
 
 
 def limit_cycle(config: RunConfig, state: RunState, data: DataState) -> int | None:
-    """Return the most batches that turns may combine; None if the options name them."""
+    """Return the most batches that turns may combine; None if the options force turns."""
     if not config.may_train_alone:
         return None
     return max(2, state.use.useful_batches or data.most_batches)

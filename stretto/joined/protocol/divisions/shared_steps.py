@@ -163,6 +163,7 @@ class SharedSteps:
             origin=origin_of(first.report.initial_checksums),
             had_other_data=state.round > 0,
             turns_since=state.sharing.turns_since,
+            has_paired_batches=state.sharing.has_paired_batches,
         )
         return apply(state, events.CountRestarted(sharing))
 

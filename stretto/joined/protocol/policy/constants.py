@@ -19,7 +19,7 @@ BATCH_NORM_GAIN: Final = Margin(1.2, 1.01)
 TURNS_GAIN: Final = Margin(1.3, 1.1)
 """Turns train another model. Their gain counts in progress, and so already lacks what a larger batch wastes."""
 EFFICIENCY: Final = Margin(0.75, 0.65)
-"""The part of its progress that a step must keep with turns. The loop makes no further steps for the rest."""
+"""The part of its progress that a step must keep with turns. The lost progress is never made up."""
 FASTEST_GAIN: Final = Margin(1.5, 1.2)
 """Local steps may cost quality."""
 LOCAL_GAIN: Final = Margin(2.5, 2.0)

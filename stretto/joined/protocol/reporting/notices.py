@@ -268,7 +268,9 @@ class Notices:
         elif use.trainer is None and _has_divided(plan.state, config):
             self._say_start(plan, config)
         if plan.state.sharing.has_turns and (harm := plan.participants[0].report.data.turn_harm):
-            self._say_once(f"turns may harm this training, since {harm}; leave --divide turns out")
+            self._say_once(f"turns may harm this training, since {harm}; a run without options takes none")
+        if plan.state.sharing.has_paired_batches and not before.sharing.has_paired_batches:
+            self._say("to measure the gradient noise for --fastest, a few updates from now on combine two batches")
         self._has_named_turns = use.takes_turns and (self._has_named_turns or plan.state.sharing.has_turns)
         self._use = use
 

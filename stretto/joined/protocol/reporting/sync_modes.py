@@ -75,7 +75,9 @@ def find_deviation(state: RunState) -> Reason | None:
     if (first := state.sharing.turns_since) is not None and first <= max(state.global_step, state.all_reduce.step):
         return because(Cause.TOOK_TURNS, first)
     lost = because(Cause.LOST_UPDATES)
-    return lost if state.sharing.missed and lost.replaces(state.all_reduce.deviation) else state.all_reduce.deviation
+    if state.sharing.missed and lost.replaces(state.all_reduce.deviation):
+        return lost
+    return state.all_reduce.deviation or (because(Cause.PAIRED_BATCHES) if state.sharing.has_paired_batches else None)
 
 
 def describe_model(state: RunState, config: RunConfig) -> str:

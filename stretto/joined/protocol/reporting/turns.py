@@ -29,7 +29,7 @@ def describe_turns(state: RunState) -> str:
 
 
 def describe_end_of_turns(state: RunState, participants: Sequence[Participant]) -> str:
-    obstacles = (one.report.data.recipe.turn_obstacle for one in participants)
+    obstacles = (one.report.data.recipe.turn_obstacle or one.report.data.turn_harm for one in participants)
     waste = "the gradients have too little noise" if state.use.useful_batches == 1 else "those save too little time"
     reason = next(filter(None, obstacles), waste)
     return f"after step {state.global_step:,}, the machines stop taking turns, since {reason}"
