@@ -69,6 +69,8 @@ def install() -> None:
     USED_DEVICES.list_optimizers = lambda: rank.optimizers
     data.on_epoch_end = rank.on_epoch_end
     os.register_at_fork(after_in_child=rank.after_fork)
+    signals = rank.leader.signals
+    os.register_at_fork(before=signals.begin_fork, after_in_parent=signals.end_fork, after_in_child=signals.end_fork)
     atexit.register(data.shortcuts.on_exit)
     has_hooks = False
 

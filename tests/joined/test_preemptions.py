@@ -231,6 +231,19 @@ def test_a_pool_of_the_script_can_still_be_terminated(real_pace_jobs):
     assert real_pace_jobs(source=LOOP + pool).run() == 0
 
 
+def test_a_child_that_gets_sigterm_as_it_is_forked_ends_by_it(real_pace_jobs):
+    forks = """
+import signal
+for _ in range(30):
+    if not (child := os.fork()):
+        time.sleep(5)
+        os._exit(0)
+    os.kill(child, signal.SIGTERM)
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGTERM
+"""
+    assert real_pace_jobs(source=LOOP + forks).run() == 0
+
+
 def test_a_run_without_output_says_that_the_files_of_its_script_are_not_backed_up(real_pace_jobs):
     training = real_pace_jobs(has_output=False, habits=("open log",))
     training.run(interrupt=at_step(training, 10, lambda job: job.terminate()))

@@ -41,6 +41,7 @@ class Signals:
         self._held_at = self._noticed_at = -math.inf
         self._repeats_until: dict[int, float] = {}
         """The machine process passes on a signal that the script may have got already."""
+        self._masks: dict[int, set[int | signal.Signals]] = {}  # By the thread that is forking.
         self._last_saves = 0
         self._awaits_signal = False
 
@@ -70,6 +71,14 @@ class Signals:
     def _ends_by_default(self, number: int) -> bool:
         handler: Any = signal.getsignal(number)
         return self._is_ours(handler) and not callable(handler.args[0])
+
+    def begin_fork(self) -> None:
+        """A child would drop a SIGTERM that came before :meth:`after_fork`, and its pool would wait for it forever."""
+        self._masks[threading.get_ident()] = signal.pthread_sigmask(signal.SIG_BLOCK, _ENDING)
+
+    def end_fork(self) -> None:
+        """Call it in both processes, and in the child after :meth:`after_fork`."""
+        signal.pthread_sigmask(signal.SIG_SETMASK, self._masks.pop(threading.get_ident()))
 
     def after_fork(self) -> None:
         """A pool ends its processes with SIGTERM."""
