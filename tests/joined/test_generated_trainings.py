@@ -249,7 +249,7 @@ def test_a_machine_that_computes_wrongly_is_left_out_and_changes_nothing(compare
 @pytest.mark.parametrize("failure", ["garbage", "nan"])
 def test_where_nothing_can_be_recomputed_such_a_machine_stops_the_run(compare, failure):
     both = compare(loop="lightning", failure=failure, epochs=3)
-    assert both.ended.code and "the gradients of machine 1 were" in both.said
+    assert both.ended.code and "other machines than machine 1" in both.said
 
 
 @pytest.mark.proof

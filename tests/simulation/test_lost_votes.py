@@ -30,10 +30,10 @@ def outcome(faults: list[Fault]) -> str:
 def _connections_break_at_leave(monkeypatch: pytest.MonkeyPatch) -> None:
     send = Connection.send
 
-    def send_or_break(connection: Connection, uid: int, item: Any) -> None:
+    def send_or_break(connection: Connection, uid: int, item: Any, nbytes: int = 0) -> None:
         if isinstance(item, Leave):
             connection.fail()
-        send(connection, uid, item)
+        send(connection, uid, item, nbytes)
 
     monkeypatch.setattr(Connection, "send", send_or_break)
 

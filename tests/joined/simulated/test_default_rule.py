@@ -97,7 +97,7 @@ def test_a_script_that_cannot_send_early_gets_fewer_bits_before_one_machine():
 
 def test_spares_are_named_at_once_with_what_fastest_would_gain():
     cluster = run(by_default(0.2, 0.2, 0.2, fastest=False, recipe=UNSLICEABLE))
-    assert "With --fastest, a long run would be about 2." in said(cluster) and "--resume --fastest" in said(cluster)
+    assert "With --fastest, a long run could be up to 2." in said(cluster) and "--resume --fastest" in said(cluster)
     assert history(cluster)[-1] == "one"
     assert history(run(by_default(0.2, 0.2, 0.2, steps=120, recipe=UNSLICEABLE)))[-1] == (1, 1, 1)
 
