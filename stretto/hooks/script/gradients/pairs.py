@@ -20,6 +20,9 @@ from .tiled import TiledGradients, parameters_of
 _LEAST_PAUSE: Final = 8
 _PAUSE_GROWTH: Final = 16
 """The pause between two pairs is the steps so far divided by this. So 100,000 steps have about 120 pairs."""
+_QUIET_SCALE: Final = 0.5
+_QUIET_PAUSE_GROWTH: Final = 5
+"""Below that noise scale, turns are far off, and each pair costs most of a step."""
 
 
 class BatchPairs:
@@ -32,6 +35,7 @@ class BatchPairs:
         self._firsts = WeakKeyDictionary[Optimizer, tuple[float, dict[Tensor, Tensor]]]()
         """The norm and the gradients of a first batch."""
         self._first_step = 0
+        self._pause_growth = _PAUSE_GROWTH
 
     def before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any] | None:
         """Call it for a step that may update. Return its arguments, if they are to change."""
@@ -42,7 +46,7 @@ class BatchPairs:
         if optimizer in self._firsts:
             return self._gradients.after_gradients(optimizer, args, kwargs, self._combine)
         step = controller.counter.current_step
-        is_due = step >= self._first_step + max(_LEAST_PAUSE, step // _PAUSE_GROWTH)
+        is_due = step >= self._first_step + max(_LEAST_PAUSE, step // self._pause_growth)
         if is_due and self._has_next_step(step) and TURN_TAKING not in self._data.shortcuts.disabled:
             self._first_step = step
         elif not self._firsts or step != self._first_step:  # (a further optimizer)
@@ -75,6 +79,8 @@ class BatchPairs:
             p.grad = gradient.to(p.device) if p.grad is None else p.grad + gradient.to(p.device)
         mean = _measure(optimizer) / 2
         self._gradients.noise.add(self._first_step, (1, single), (2, mean))
+        scale = self._gradients.noise.estimate(self._first_step)
+        self._pause_growth = _QUIET_PAUSE_GROWTH if scale is not None and scale < _QUIET_SCALE else _PAUSE_GROWTH
         if single < math.sqrt(2) * mean:
             multiply_all([p.grad for p in parameters_of([optimizer]) if p.grad is not None], (single / mean) ** 2 / 2)
         if not (self._firsts or self._controller.training.has_taken_turns):
