@@ -2,9 +2,9 @@
 
     python -m benchmarks.headline.time_to_loss --data FOLDER      needs root, transformers and peft
 
-The folder holds fashion-mnist/, shakespeare/ and banking77/. Each seed needs an idle machine for about two hours. Each
-finished run is a line of time-to-loss.jsonl, and is not repeated. Delete that file on another machine, or after a
-change.
+The folder holds fashion-mnist/, shakespeare/ and banking77/. Each seed needs an idle machine for about three hours.
+Each finished run is a line of time-to-loss.jsonl, and is not repeated. Delete that file on another machine, or after
+a change.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ FASTEST: Final = "--fastest"
 _HOOKS: Final = ("float16", "PowerSGD")
 _TITLES: Final = {
     "wide_gpt": "GPT, AdamW",
-    "wide_cnn": "CNN with batch norm, SGD",
-    train_real.LORA: "LoRA `Trainer`",
     "large_batch": "GPT with a large batch",
+    train_real.LORA: "LoRA `Trainer`",
+    "wide_cnn": "CNN with batch norm, SGD",
     "high_momentum": "CNN with a momentum of 0.99",
 }
 _EXCHANGE_STEPS: Final = {"wide_gpt": 2.3, "wide_cnn": 3.4, train_real.LORA: 0.5}
@@ -55,8 +55,7 @@ _ABOUT: Final = (
     "Each host has one core, which also runs its share of the emulator. The link is slowed until exact gradients take "
     "as many steps as those of a large relative on a GPU: "
     + ", ".join(f"{steps} for the {_TITLES[name]}" for name, steps in _EXCHANGE_STEPS.items())
-    + " at 1 Gbit/s, and ten times as many at 100 Mbit/s. Times are those of the whole command. `stretto join` gets "
-    "`--steps` for a plain loop, since these trainings are too short for a run to learn that they are worth turns. "
+    + " at 1 Gbit/s, and ten times as many at 100 Mbit/s. Times are those of the whole command. "
     f"DDP trains on a free link, and its time is extrapolated from {_TIMED_STEPS} steps on the slow one. It gets the "
     "better of two tries: the same total batch, and twice the batch with a scaled rate. A run that ends above the loss "
     "of the script alone is compared with a shorter training alone that ends at its loss, by interpolation between "
@@ -140,9 +139,7 @@ class Runner:
                 script += [f"--hook={trial.system}", *["--scaled"] * trial.is_scaled]
                 output = _run_ranks(lab, script + [f"--stop={_TIMED_STEPS}"] * bool(trial.link))
             else:
-                options = [FASTEST] * (trial.system == FASTEST)
-                options += [f"--steps={alone.steps}"] * (trial.recipe != train_real.LORA)
-                output = _run_joined(lab, options, script)
+                output = _run_joined(lab, [FASTEST] * (trial.system == FASTEST), script)
             return time.monotonic() - begun, output
 
 

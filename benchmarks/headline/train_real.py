@@ -9,7 +9,7 @@ import os
 import time
 from itertools import chain, islice, pairwise
 from pathlib import Path
-from statistics import median
+from statistics import fmean, median
 from typing import Any, Final
 
 import torch
@@ -25,7 +25,11 @@ RESULT: Final = "result: "
 """A line that begins so has the figures, as JSON."""
 _ENCODER: Final = "sentence-transformers/all-MiniLM-L6-v2"
 _RANKS: Final = int(os.environ.get("WORLD_SIZE", "1"))
+_TEST_BATCH: Final = 77
+"""It divides the number of test samples."""
 _POWER_SGD_FROM: Final = 2
+_BUCKET_MB: Final = {"PowerSGD": 100}
+"""With several buckets, Gloo gets the all-reduces of that hook in another order on each rank."""
 
 
 def _compress(model: Any, hook: str) -> None:
@@ -47,7 +51,7 @@ def _run_loop(options: argparse.Namespace, ends: list[float]) -> tuple[nn.Module
     loader = DataLoader(samples, training.batch_size * growth // _RANKS, shuffle=sampler is None, sampler=sampler)
     steps = round(options.length * training.epochs * len(loader))
     if _RANKS > 1:
-        training.model = nn.parallel.DistributedDataParallel(model)
+        training.model = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=_BUCKET_MB.get(options.hook))
         _compress(training.model, options.hook)
 
     def read_epoch(epoch: int) -> DataLoader[Any]:
@@ -62,7 +66,7 @@ def _run_loop(options: argparse.Namespace, ends: list[float]) -> tuple[nn.Module
         scheduler.step()
         ends.append(time.perf_counter())
     training.model = model
-    return model, steps, 0.0 if options.stop else training.held_out_loss()
+    return model, steps, training.held_out_loss()
 
 
 def _run_trainer(options: argparse.Namespace, ends: list[float]) -> tuple[nn.Module, int, float]:
@@ -90,12 +94,12 @@ def _run_trainer(options: argparse.Namespace, ends: list[float]) -> tuple[nn.Mod
     growth = _RANKS if options.scaled else 1
     arguments = transformers.TrainingArguments(
         per_device_train_batch_size=8,
-        per_device_eval_batch_size=64,
         gradient_accumulation_steps=2 * growth // _RANKS,
         learning_rate=2e-3 * math.sqrt(growth),
         num_train_epochs=options.length,
         seed=options.seed,
         use_cpu=True,
+        ddp_bucket_cap_mb=_BUCKET_MB.get(options.hook),
         ddp_find_unused_parameters=False,
         save_strategy="no",
         report_to="none",
@@ -103,7 +107,10 @@ def _run_trainer(options: argparse.Namespace, ends: list[float]) -> tuple[nn.Mod
     )
     trainer: Any = transformers.Trainer(model, arguments, train_dataset=read("train"), callbacks=[Timing()])
     trainer.train()
-    return model, trainer.state.max_steps, 0.0 if options.stop else trainer.evaluate(read("test"))["eval_loss"]
+    with torch.no_grad():  # (under DDP, evaluate() multiplies this loss by the number of ranks)
+        batches = DataLoader[Any](read("test")[: options.stop or None], _TEST_BATCH)  # type: ignore[arg-type]
+        losses = [model.eval()(**batch).loss.item() for batch in batches]
+    return model, trainer.state.max_steps, fmean(losses)
 
 
 def main() -> None:

@@ -1,7 +1,8 @@
 """Ordinary trainings for one machine, which know nothing of Stretto.
 
 The optimizers, their rates and their schedules are those of public recipes; ``tuned.py`` has the best rates. Models,
-batches and epochs are cut down so that a training takes a few minutes of one core, or less.
+batches and epochs are cut down so that a training takes about a minute of one core, or less. Those of
+``headline/time_to_loss.py`` take up to ten, so that turns can repay their start.
 """
 
 from __future__ import annotations
@@ -444,7 +445,7 @@ def wide_cnn(folder: Path) -> Training:
         model.extend([nn.Conv2d(inputs, outputs, 3, stride, 1, bias=False), nn.BatchNorm2d(outputs), nn.ReLU()])
     model.extend([nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(128, 10)])
     optimizer = SGD(model.parameters(), 0.03, 0.9, weight_decay=5e-4)
-    return Training(model, [optimizer], _clothes(folder, 60000, 10000), 64, 4, _cosine)
+    return Training(model, [optimizer], _clothes(folder, 60000, 10000), 64, 7, _cosine)
 
 
 def high_momentum(folder: Path) -> Training:
@@ -462,7 +463,7 @@ def wide_gpt(folder: Path) -> Training:
 
     model = _Gpt(192)
     optimizer = AdamW(model.parameters(), 0.002, (0.9, 0.99), fused=True)
-    return Training(model, [optimizer], _plays(folder), 16, 2, schedule, max_norm=1)
+    return Training(model, [optimizer], _plays(folder), 16, 4, schedule, max_norm=1)
 
 
 def large_batch(folder: Path) -> Training:
@@ -471,7 +472,7 @@ def large_batch(folder: Path) -> Training:
     training.model = _Gpt(24)
     training.optimizers = [AdamW(training.model.parameters(), 0.006, (0.9, 0.99), fused=True)]
     training.batch_size = 256
-    training.epochs = 20
+    training.epochs = 32
     return training
 
 
