@@ -19,6 +19,8 @@ ONE_MACHINE: Final = "so the model is that of one machine"
 ROUNDED: Final = "so the training is that of one machine with rounded gradients"
 UNDIVIDED: Final = "one machine has made"
 ALL_REDUCED_TURNS: Final = "one machine: the machines took turns"
+_PAIRED: Final = re.compile("not quite [^:]*: a few updates combined two batches")
+"""Only ``--fastest`` may do that without a fault."""
 _ROUGH: Final = "some samples replaced others"
 
 
@@ -29,7 +31,7 @@ def check_shared_steps(text: str, observer: Observer, final: ToyCommand, toy: To
     )
     if line is None:
         raise InvariantError("the last lines have no tally")
-    if not faults and (line[2] or _ROUGH in text or "not quite" in text):
+    if not faults and (line[2] or _ROUGH in text or "not quite" in (_PAIRED.sub("", text) if toy.fastest else text)):
         raise InvariantError(f"nothing has failed, but the machines {line[0]}")
     is_undivided = UNDIVIDED in text and "not quite" not in line[0]
     if (is_undivided or ONE_MACHINE in text or ROUNDED in text) and not observer.has_begun_anew:
