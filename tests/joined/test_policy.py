@@ -80,6 +80,10 @@ def test_early_steps_and_short_runs_get_no_turns(step, left, way):
     assert pick(measure((1e3, 1, 1), step=step, steps_left=left), FASTEST).way == way
 
 
+def test_a_saved_run_keeps_turns_that_have_begun_early():
+    assert pick(measure((1e3, 1, 1), step=300, has_taken_turns=True), FASTEST, Candidate("turns")).way == "turns"
+
+
 def test_turns_count_by_their_progress():
     measured = measure((1e3, 1, 1))
     work = measured.work | {"turns": replace(measured.work["turns"], efficiency=0.6)}

@@ -70,6 +70,7 @@ def measure(
         slices_batch_norm=data.has_batch_norm and data.division == SLICES,
         is_slice_timed=bool(state.use.times.passes) or present == "steps" or "steps" in state.use.times.excess,
         has_spares=state.use.trainer is not None,
+        has_taken_turns=state.sharing.turns_since is not None,
         is_noisy=state.use.useful_batches > 1,
         suits_epochs=candidates.may_divide_epochs(data, len(machines)),
     )

@@ -35,7 +35,8 @@ def list_candidates(measured: Measurements, allowed: Permissions) -> list[Candid
 
 def _is_allowed(way: Way, measured: Measurements, allowed: Permissions) -> bool:
     if way == "turns":
-        return allowed.may_change_model and measured.is_noisy and may_begin_turns(measured)
+        is_late_enough = measured.has_taken_turns or may_begin_turns(measured)
+        return allowed.may_change_model and measured.is_noisy and is_late_enough
     return allowed.may_change_model or measured.is_slice_timed or not measured.slices_batch_norm
 
 

@@ -85,6 +85,7 @@ class Measurements(Struct, frozen=True, kw_only=True):
     slices_batch_norm: bool = False
     is_slice_timed: bool = True
     has_spares: bool = False
+    has_taken_turns: bool = False
     is_noisy: bool = False
     suits_epochs: bool = False
 
