@@ -226,6 +226,17 @@ def test_events_that_were_lost_with_the_disk_are_written_again_and_named(jobs):
     assert not training.list_differences() and "the replay has written 'logs/" in training.said
 
 
+def test_an_event_file_that_stays_open_as_under_tensorboardx_is_restored_like_any_log(jobs):
+    source = "from torch.utils.tensorboard.writer import Event\nfrom tensorboard.summary.writer import record_writer\n"
+    source += "writer = record_writer.RecordWriter(open('out/events.out.tfevents.1', 'wb'))\n" + LOOP
+    source += "    writer.write(Event(wall_time=time.time(), step=step).SerializeToString())\nwriter.close()"
+    pytest.importorskip("torch.utils.tensorboard")
+    training = jobs(source=source)
+    training.finish(Stop(0.5))
+    sizes = [os.path.getsize(top / "out/events.out.tfevents.1") for top in (training.project, training.top / "alone")]
+    assert sizes[0] == sizes[1] and "the replay has written" not in training.said
+
+
 def test_a_log_that_gets_its_first_row_after_the_save_has_it_once(jobs):
     source = "Path('log.csv').write_text('step\\n')\n" + LOOP
     source += "    if step == 31:\n        with open('log.csv', 'a') as log:\n            print(step, file=log)"

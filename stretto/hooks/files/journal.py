@@ -31,7 +31,7 @@ class Written:
     Attributes:
         step: after which it has first written the path.
         is_of_training: whether it has written the path after its first step.
-        is_stream: whether it has appended to the file, or has kept it open for text.
+        is_stream: whether it has appended to the file, or has kept it open as a log.
         base: the size of an existing file before the first append.
         is_appended: whether it notes the size at which it leaves the file.
         is_shared: whether another program appends to the file too.

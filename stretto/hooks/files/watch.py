@@ -243,7 +243,7 @@ class FileWatch:
                 ValueError, RuntimeError, OSError, AttributeError, TypeError
             ):  # (it is closed, or is being written)
                 file.flush()
-                if file in self._open_files and "+" not in file.mode and isinstance(file, io.TextIOWrapper):
+                if file in self._open_files and _is_log(file):
                     self._note(self._open_files[file], is_stream=True, is_of_training=True)
         self._flushed_at = time.time()
 
@@ -252,7 +252,7 @@ class FileWatch:
         for descriptor, _ in self._list_redirections():
             os.lseek(descriptor, 0, os.SEEK_END)
         for file in list(self._open_files):
-            if isinstance(file, io.TextIOWrapper) and not file.closed and "+" not in file.mode:
+            if _is_log(file) and not file.closed:
                 file.seek(0, os.SEEK_END)
 
     # Reading
@@ -269,6 +269,11 @@ class FileWatch:
                 self._reads += not is_module
                 is_of_command = not is_module and found.st_mtime >= self._config.started
                 self.journal.add("read", path, "" if is_of_command else checksum_of_source(path.read_bytes()))
+
+
+def _is_log(file: Any) -> bool:
+    """Return whether an open file only grows, unlike an archive, whose writer goes back in it."""
+    return "+" not in file.mode and (isinstance(file, io.TextIOWrapper) or "tfevents" in file.name)
 
 
 def _is_installed(name: str) -> bool:

@@ -177,9 +177,10 @@ class SavedFiles:
     def _on_exit(self) -> None:
         wrong = list(filter(self._is_wrong, self._wrong)) if os.getpid() == self._pid else []
         if lost := [path for path in wrong if not path.exists()]:
-            is_result = not all(any(map(is_checkpoint_name, path.parts)) for path in lost)
-            logger.warning(f"{_name(lost)} got lost with an earlier machine" + f". {_ADVICE}" * is_result)
-            if is_result:
+            if all(any(map(is_checkpoint_name, path.parts)) for path in lost):  # (the script may have dropped them)
+                logger.info(f"the backup had no copy of the earlier checkpoint {_name(lost)}")
+            else:
+                logger.warning(f"{_name(lost)} got lost with an earlier machine. {_ADVICE}")
                 self._on_wrong_read("")
         if later := [path for path in wrong if path.exists()]:
             logger.warning(
