@@ -237,6 +237,41 @@ def test_an_event_file_that_stays_open_as_under_tensorboardx_is_restored_like_an
     assert sizes[0] == sizes[1] and "the replay has written" not in training.said
 
 
+def test_a_backup_has_a_small_file_as_it_was_at_the_save(jobs):
+    source = (
+        LOOP
+        + """\
+    history = Path('out/history.txt')
+    history.write_text(f'{step} ' + (history.read_text() if step > 1 else ''))
+"""
+    )
+    training = jobs(source=source)
+    training.finish(Stop(0.9, "power cut", takes_disk=True))
+    assert is_as_alone(training) and "was interrupted" in training.said
+
+
+@pytest.mark.parametrize(
+    ("changes", "stop"),
+    [
+        ({"loop": "lightning", "habits": ("metric",), "samples": 111}, Stop(27.5 / 54)),
+        ({"loop": "lightning", "trainings": "folds", "epochs": 2}, Stop(34 / 64)),
+        (
+            {"loop": "trainer", "trainings": "teacher", "habits": ("outer variable", "best file"), "epochs": 2},
+            Stop(0.8),
+        ),
+    ],
+    ids=[
+        "a count that has its first value again",
+        "the mean of a later first epoch",
+        "a last evaluation",
+    ],
+)
+def test_a_framework_gets_back(jobs, changes, stop):
+    training = jobs(**changes)
+    training.finish(stop)
+    assert is_as_alone(training)
+
+
 def test_a_log_that_gets_its_first_row_after_the_save_has_it_once(jobs):
     source = "Path('log.csv').write_text('step\\n')\n" + LOOP
     source += "    if step == 31:\n        with open('log.csv', 'a') as log:\n            print(step, file=log)"

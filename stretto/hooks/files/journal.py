@@ -17,7 +17,8 @@ from .config import ResumeConfig
 
 RECENT: Final = "recent-"
 """Begins the folders with the small files that the script has replaced since a sync point."""
-_OUTPUT: Final = "{output}"
+OUTPUT: Final = "{output}"
+"""Stands for the folder of ``--output`` in the name of a file."""
 _KEEPS_FOLDERS: Final = "keeps-folders"
 _NUMBER: Final = re.compile(r"\d+")
 _DATA_BYTES: Final = 1 << 20
@@ -153,12 +154,12 @@ class Journal:
         """Return the name that a path has on any machine."""
         output = self.config.output
         if output and path.is_relative_to(output):
-            return str(_OUTPUT / path.relative_to(output))
+            return str(OUTPUT / path.relative_to(output))
         return str(path.relative_to(self.config.project) if path.is_relative_to(self.config.project) else path)
 
     def path_of(self, name: str) -> Path:
         first, _, rest = name.partition(os.sep)
-        return Path(self.config.output, rest) if first == _OUTPUT else Path(self.config.project, name)
+        return Path(self.config.output, rest) if first == OUTPUT else Path(self.config.project, name)
 
     def is_in_project(self, path: Path) -> bool:
         return any(root and path.is_relative_to(root) for root in (self.config.project, self.config.output))

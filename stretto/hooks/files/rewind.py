@@ -14,7 +14,7 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import takewhile
@@ -238,8 +238,8 @@ class RunFiles:
 
     def _find_version(self, path: Path, saved: SavedFile) -> Path | None:
         """The script may have renamed the file since, or may have begun to append to a small one."""
-        may_grow = saved.is_stream or 0 <= saved.size <= MAX_SETTINGS_BYTES
-        if _has(self._place_of(path), replace(saved, is_stream=may_grow)):
+        saved = replace(saved, is_stream=saved.is_stream or 0 <= saved.size <= MAX_SETTINGS_BYTES)
+        if _has(self._place_of(path), saved):
             return self._place_of(path)
         others = (*walk_files(self._journal.folder / "kept"), *self._list_hidden().values()) if saved.size else ()
         return next((one for one in others if _has(one, saved)), None)
@@ -367,6 +367,15 @@ class _Names:
             if top in self.moved:
                 return self.moved[top] / path.relative_to(top)
         return path
+
+
+def find_replaced_version(journals: Iterable[Path], path: Path, described: Mapping[str, Any]) -> Path | None:
+    """Return the kept copy of a small file, if the script has written that anew since it was described."""
+    saved = replace(SavedFile(**described), is_stream=True)
+    if saved.is_folder or not 0 < saved.size <= MAX_SETTINGS_BYTES or _has(path, saved):
+        return None
+    copies = (folder / path.relative_to("/") for journal in journals for folder in journal.glob("kept/*"))
+    return next((one for one in copies if _has(one, saved)), None)
 
 
 def mask(name: str) -> str:

@@ -252,7 +252,8 @@ class Resumption:
         """That of a framework is from before the next one has made its folders. A plain loop has its last save."""
         if self._of_framework is not None:
             return self._of_framework
-        saved = None if self._attached_at != place else self._read_state()
+        is_plain = not self._controller.training.is_run_by_trainer  # (a framework has evaluated since its last step)
+        saved = self._read_state() if is_plain and self._attached_at == place else None
         variables = saved["variables"] if saved else self.variables.describe()
         has_died = not saved and not self._attached_variables <= variables["values"].keys()
         return {"variables": None if has_died else variables, "files": self._describe_files()}

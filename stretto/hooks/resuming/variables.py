@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.utils.weak import WeakIdRef
 
 from ..script.history.attribute_values import write_value
 from ..script.history.attributes import is_helper, is_of_script, list_attributes, number_alike
@@ -190,7 +191,7 @@ class Variables:
         room = _MAX_BYTES
         with without_subclasses():
             for name, one in self._list_all().items():
-                if name in self._initial and self._initial[name] == _summarize(one):
+                if name not in self._of_calls and name in self._initial and self._initial[name] == _summarize(one):
                     continue
                 x = one.read()
                 tensors: list[Tensor] = []
@@ -273,8 +274,8 @@ def _summarize(variable: _Variable) -> object:
     x = variable.read()
     if type(x) in _PLAIN:
         return repr(x)
-    with without_subclasses():
-        return write_value(x).text, isinstance(x, Tensor) and count_writes(x)
+    with without_subclasses():  # (a tensor that was replaced has changed, even if it has its first value again)
+        return write_value(x).text, isinstance(x, Tensor) and (count_writes(x), WeakIdRef(x))
 
 
 def _count_items(x: Any) -> Any:

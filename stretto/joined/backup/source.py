@@ -10,23 +10,26 @@ import shutil
 import stat
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Final, Self
+from typing import Any, Final, Self
 
 from msgspec.structs import replace
 
+from stretto.hooks.files.journal import OUTPUT
+from stretto.hooks.files.rewind import find_replaced_version
+from stretto.hooks.shared import attachments
 from stretto.joined.backup.lost_files import find_lost
 from stretto.joined.backup.outgoing import Outgoing
 from stretto.joined.backup.selection import Selection
 from stretto.joined.backup.store import STATE_DIGEST, Backup, hash_command
-from stretto.joined.files.output_files import Look, look_at_all, look_between_checkpoints, name_some
+from stretto.joined.files.output_files import JOURNAL, Look, look_at, look_at_all, look_between_checkpoints, name_some
 from stretto.joined.files.output_folder import FolderEntry, describe_entry, read_chunks
 from stretto.joined.launch import Launch
 from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.resuming import is_at_end
-from stretto.joined.saved.header import Header, read_checksum, read_header
+from stretto.joined.saved.header import Header, read_attachment, read_checksum, read_header
 from stretto.launch.hosts.run_folder import RunFolder
 
 _POLL_SECONDS: Final = 0.1
@@ -170,11 +173,12 @@ class BackupSource:
             time.sleep(_POLL_SECONDS)
 
     def _take_new(self, number: int, budget: float) -> Backup:
-        """The files may be later than the state."""
+        """Large files may be later than the state, and logs may be longer."""
         path = self._hold(self._state)
         status = path.stat()
         header = read_header(path)
-        output = self._take_output(header, budget - status.st_size)
+        files = (read_attachment(path, header, attachments.FILES) or {}).get("files", {})
+        output = self._take_output(header, budget - status.st_size, files)
         look = Look(b"the saved state", path, status.st_mode, status.st_size, status.st_mtime_ns)
         state = FolderEntry(look.name, look.size, look.modified, look.mode, STATE_DIGEST + read_checksum(path))
         self._looks[state.digest] = look
@@ -248,7 +252,8 @@ class BackupSource:
     def _hold(self, path: Path) -> Path:
         return Path(f"/proc/self/fd/{self._held.enter_context(path.open('rb')).fileno()}")
 
-    def _take_output(self, header: Header, budget: float) -> list[FolderEntry]:
+    def _take_output(self, header: Header, budget: float, files: Mapping[str, Any]) -> list[FolderEntry]:
+        """``files``: what the script of a machine that trains alone had written at the save."""
         if not self._launch.output:
             if not header.has_attachments:  # (such a run knows whether there are any, and has said so)
                 self._gaps.append("it has none of the script's files or checkpoints, since the run has no --output")
@@ -259,6 +264,7 @@ class BackupSource:
         self._gaps += [f"it lacks the checkpoints in {one}, which is outside --output" for one in checkpoints.outside]
         stepped = StepNote(self._place).read_last() or 0.0
         found = list(look_at_all(folder, lambda _: True).values()) if settled is None else settled
+        found = list(_go_back_to_save(folder, found, files))
         if _replaces_checkpoints(header):
             self._fit(checkpoints, found, header, budget)
         looks = [look for look in found if checkpoints.is_chosen(look.name) or not checkpoints.find(look.name)]
@@ -337,6 +343,15 @@ class BackupSource:
             entry = describe_entry(folder, look)
         self._looks[entry.digest] = look
         return entry
+
+
+def _go_back_to_save(folder: Path, looks: list[Look], files: Mapping[str, Any]) -> Iterator[Look]:
+    """A restarted script may read a small file, such as its history, and must not find that of a later step."""
+    journals = [*folder.parent.glob(f"{JOURNAL}*"), *Path.cwd().glob(f"{JOURNAL}*")] if files else []
+    for look in looks:
+        described = files.get(f"{OUTPUT}/{os.fsdecode(look.name)}")
+        copy = described and find_replaced_version(journals, look.path, described)
+        yield look_at(folder, copy, look.name) if copy else look
 
 
 def _replaces_checkpoints(header: Header) -> bool:

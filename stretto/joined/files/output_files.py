@@ -15,6 +15,8 @@ from stretto.hooks.files.undo_log import ARCHIVE, DISCARDED
 
 OWN: Final = ".stretto-"
 """Begins the names of what is never listed."""
+JOURNAL: Final = f"{OWN}files-"
+"""Begins the name of the journal of a run on one machine, which is beside the output."""
 REPLACED: Final = f"{OWN}replaced"
 _TAIL_BYTES: Final = 4096
 _MAX_LOOKS: Final = 20
@@ -138,7 +140,7 @@ def look_at_all(folder: Path, is_wanted: Callable[[bytes], bool]) -> dict[bytes,
         name = os.fsencode(inner)
         try:
             if is_wanted(name):
-                found[name] = _look_at(folder, path, name)
+                found[name] = look_at(folder, path, name)
         except FileNotFoundError:
             continue
         except OSError as e:
@@ -146,7 +148,7 @@ def look_at_all(folder: Path, is_wanted: Callable[[bytes], bool]) -> dict[bytes,
     return found
 
 
-def _look_at(folder: Path, path: Path, name: bytes) -> Look:
+def look_at(folder: Path, path: Path, name: bytes) -> Look:
     status = path.lstat()
     if stat.S_ISLNK(status.st_mode) and os.path.isfile(path) and path.resolve().is_relative_to(folder):
         status = path.stat()

@@ -28,14 +28,13 @@ from stretto.hooks.files.watch import FileWatch
 from stretto.hooks.messages.rounds import ATTACHMENT, StateTensor
 from stretto.hooks.shared import attachments
 from stretto.hooks.shared.attachments import Attachments
-from stretto.joined.files.output_files import OWN, walk
+from stretto.joined.files.output_files import JOURNAL, walk
 from stretto.joined.launch import Launch
 from stretto.joined.machine.earlier_files import find_home, find_root
 from stretto.joined.saved.run import OptimizerState
 from stretto.launch.locks import lock_file
 from stretto.launch.state_folder import state_folder
 
-_JOURNAL: Final = f"{OWN}files-"
 _SAVED: Final = "saved"
 _HOST: Final = "host"
 _REPLAY_SECONDS: Final = 6 * 3600.0
@@ -117,7 +116,7 @@ class Continuation:
         root = find_root(self._launch, machine)
         _make_empty(self._marks)
         config = ResumeConfig(
-            journal=str(find_home(self._launch, root) / f"{_JOURNAL}{seed}-{machine}"),
+            journal=str(find_home(self._launch, root) / f"{JOURNAL}{seed}-{machine}"),
             attachments=str(self._attachments.folder),
             marks=str(self._marks),
             output=str(root) if self._launch.output else "",
@@ -150,8 +149,8 @@ class Continuation:
         self._lock.close()
         owner = f"owner-{zlib.crc32(ascii((self._launch.command, self._launch.task, config.output)).encode())}"
         own = Path(config.journal)
-        for folder in own.parent.glob(f"{_JOURNAL}*"):
-            if folder.name.startswith(f"{_JOURNAL}{config.seed}-"):
+        for folder in own.parent.glob(f"{JOURNAL}*"):
+            if folder.name.startswith(f"{JOURNAL}{config.seed}-"):
                 continue
             with suppress(OSError), lock_file(folder / "lock") as lock:
                 if lock is None:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
+import os
 from collections.abc import Callable
 from inspect import get_annotations
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import IO, Any, Final, Literal, TypeAlias
 
 import msgspec
 from msgspec import Struct
@@ -141,9 +143,25 @@ def read_checksum(path: Path) -> str:
     return _read_metadata(path, "checksum")
 
 
+def read_attachment(path: Path, header: Header, name: str) -> Any:
+    """Return the JSON of an attachment; None if the saved run has no such one. That needs no PyTorch either."""
+    names = [entry.name for entry in header.optimizer or ()]
+    if ATTACHMENT + name not in names:
+        return None
+    with path.open("rb") as file:
+        index = msgspec.json.decode(_read_sized(file, "little"))
+        number = len(index.keys() - {"__metadata__"}) - len(names) + names.index(ATTACHMENT + name)
+        file.seek(index[str(number)]["data_offsets"][0], os.SEEK_CUR)
+        return json.loads(_read_sized(file, "big"))
+
+
+def _read_sized(file: IO[bytes], order: Literal["little", "big"]) -> bytes:
+    return file.read(min(os.fstat(file.fileno()).st_size, int.from_bytes(file.read(8), order)))
+
+
 def _read_metadata(path: Path, key: str) -> str:
     with path.open("rb") as file:
-        text = file.read(min(path.stat().st_size, int.from_bytes(file.read(8), "little")))
+        text = _read_sized(file, "little")
     try:
         return str(msgspec.json.decode(text)["__metadata__"][key])
     except (msgspec.MsgspecError, ValueError, KeyError, TypeError) as e:

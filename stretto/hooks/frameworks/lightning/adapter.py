@@ -228,9 +228,12 @@ class _Fitting:
                 self._controller.training.note_deviation(because(Cause.FOLLOWS_OWN_METRIC, one.monitor))
 
     def _can_skip_step(self) -> bool:
-        """The last step of an epoch computes a batch, because the hooks that follow expect what it logs."""
-        trainer = self._trainer
-        return self._controller.orders.is_fast_forwarding and not trainer.is_last_batch
+        """The last step of an epoch computes a batch, because the hooks that follow expect what it logs.
+
+        So does the first step of a replay, which creates the means that the save is going to fill.
+        """
+        creates_means = self._computed is None and self._controller.training.is_alone
+        return self._controller.orders.is_fast_forwarding and not (self._trainer.is_last_batch or creates_means)
 
     def _compute(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Lightning unscales and clips after its closure, which runs inside the step of the optimizer."""
