@@ -40,7 +40,10 @@ _QUICK_TRIALS: Final = {"small": Trial(8, 20, 1)}
 _HOSTS: Final = 4
 _PATIENCE_SECONDS: Final = 3600
 _CHOICES: Final = r"slice each batch|share the micro-batches|from step [\d,]+ on, .*?(?:trains alone|take turns)"
-_MODELS: Final = r"(?:matches|differs? from) single-machine training|gradients were rounded|not that of one machine"
+_MODELS: Final = (
+    r"(?:matches|differs? from) (?:single-machine training|the script running alone)|quantized gradients|"
+    r"not that of one machine"
+)
 _ABOUT: Final = (
     "The trainings of `gpu_pace` under `stretto join --fastest`. The toy runs to its end, which takes two "
     "minutes. The ResNet and LoRA stop once the choice has settled. Their steps and their link are slowed down by the "

@@ -19,7 +19,7 @@ _COLUMNS: Final = 40
 
 def describe_training(now: Overview, progress: ProgressSnapshot) -> str:
     if not now.round:
-        return "the training has not begun"
+        return "the run has made no step"
     left = "" if now.seconds_left is None else progress.describe_time_left()
     parts = [
         f"step {now.step:,}" + (f" of {now.last_step:,}" if now.last_step else ""),

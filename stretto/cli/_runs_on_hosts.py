@@ -72,12 +72,12 @@ def event_log(name: str | None, hosts: str | None, ssh: str | None) -> Iterator[
         yield path.stem, path
     else:
         with gathered_events(run, ssh) as path:
-            yield run.name, path
+            yield run.display_name, path
 
 
 def _run_on_hosts(name: str | None) -> Run | None:
     """Returns the newest run with this name, if that is a run on hosts. Names begin with the time of the start."""
-    run = next((run for run in known_runs() if (name or "") in run.name), None)
+    run = next((run for run in known_runs() if run.is_called(name or "")), None)
     if run is None or (name is not None and Path(name).is_file()):
         return None
     with contextlib.suppress(DataError):

@@ -46,18 +46,19 @@ def add(
     """Add machines to RUN while it trains. They receive the model from the others.
 
     RUN is part of the name of a run that was started with --hosts. You need it only if several runs are active.
-    By default, new hosts use the same Python and directory as the run's first host. A host that has left the run
-    returns as it was.
+    By default, new hosts use the same Python and directory as the run's first host, and its --copy and --install. A
+    host that has left the run returns as it was.
     """
     found = launcher.find_run(run, hosts, ssh, is_only=True)
     if found.is_invited:
-        raise UsageError(f"{found.name} has an invitation; stretto invite prints the line for a new machine")
+        raise UsageError(f"{found.display_name} has an invitation; stretto invite prints the line for a new machine")
     if install and not found.job.command:
         raise UsageError("--install works only for a run of stretto join; install Stretto where the script runs")
+    copy |= found.copies
     new, pythons, folders, outer = launcher.with_former_setup(found, new, python, folder, address)
     counted = with_counts(new, pythons, folders, ssh or found.ssh)
     added = launcher.parse_hosts(counted, pythons, folders, outer, say=_runs_on_hosts.say)
-    if install:
+    if install or found.installs:
         launch = launch_of(found)
         added = install_where_missing(
             added,
@@ -71,7 +72,7 @@ def add(
     found = launcher.add_hosts(found, added, ssh, copies=copy, say=_runs_on_hosts.say)
     size = sum(found.hosts[index].agents for index in {*found.present, *range(len(found.hosts))[-len(added) :]})
     kind = "machines" if found.job.command else "agents"
-    _runs_on_hosts.say(f"{found.name} has {size} {kind} now; {_describe_newcomers(found, size, ssh)}")
+    _runs_on_hosts.say(f"{found.display_name} has {size} {kind} now; {_describe_newcomers(found, size, ssh)}")
 
 
 def _describe_newcomers(run: Run, size: int, ssh: str | None) -> str:

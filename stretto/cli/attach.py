@@ -35,13 +35,15 @@ def attach(
     """
     found = launcher.find_run(run, hosts, ssh)
     if (fetch_to or give_up) and (found.is_invited or not found.job.command):
-        raise UsageError(f"--fetch-to and --give-up need a run of stretto join --hosts, and {found.name} is none")
+        raise UsageError(
+            f"--fetch-to and --give-up need a run of stretto join --hosts, and {found.display_name} is none"
+        )
     if give_up:
         collecting.give_up(found)
         return
     if fetch_to is not None:
         if not launch_of(found).output:
-            raise UsageError(f"--fetch-to: {found.name} has no --output; stretto weights writes its weights")
+            raise UsageError(f"--fetch-to: {found.display_name} has no --output; stretto weights writes its weights")
         check_place(fetch_to)
     display = Display(print_line, is_brief=bool(found.job.command) and not all_output)
     if found.is_invited:

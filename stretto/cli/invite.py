@@ -35,7 +35,9 @@ def invite(run: str | None, machines: int | None, address: tuple[str, ...]) -> N
 
     found = launcher.find_run(run, is_only=True)
     if found.outcome is not None:
-        raise UsageError(f"{found.name} {launcher.describe_outcome(found)}; begin a run with stretto join --machines N")
+        raise UsageError(
+            f"{found.display_name} {launcher.describe_outcome(found)}; begin a run with stretto join --machines N"
+        )
     if not found.is_invited:
-        raise UsageError(f"{found.name} was started with --hosts, and has no invitation; use stretto add")
+        raise UsageError(f"{found.display_name} was started with --hosts, and has no invitation; use stretto add")
     click.echo(invitation_line(found))

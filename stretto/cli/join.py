@@ -23,6 +23,7 @@ from stretto.cli._runs_on_hosts import say
 from stretto.core.command_secrets import check_filled_in, hide_secrets
 from stretto.core.linux import usable_cores
 from stretto.core.signals import FOR_SCRIPTS, do_nothing
+from stretto.core.user_messages import Detail
 from stretto.errors import UsageError
 from stretto.hooks.data.choice import check_choice
 from stretto.hooks.settings import ALLREDUCE, ALLREDUCE_BY_BITS, Options
@@ -38,6 +39,7 @@ from stretto.joined.launcher import (
     check_options,
     check_unchanged,
     continuing,
+    describe_stop,
     launch_of,
     make_job,
     mention_unfinished,
@@ -64,9 +66,30 @@ _MACHINES: Final = click.IntRange(1, invitations.MAX_MACHINES)
 
 _GROUPS: Final = {
     "Common options": ("hosts", "machines", "local", "install", "copy", "output", "resume", "fastest"),
-    "The training": ("divide", "strategy", "steps", "share", "data", "trust_data", "lr_factor", "divide_schedule"),
+    "Dividing the work": ("divide", "strategy", "steps", "share", "data", "trust_data", "lr_factor", "divide_schedule"),
     "Failures": ("backup", "backup_limit", "restarts", "min_machines", "resume_from"),
 }
+_SHORT_HELP: Final = """\
+Usage: stretto join [OPTIONS] [INVITATION] -- COMMAND...
+
+Run an unchanged PyTorch script so that it survives failures, on this machine or
+on several. On one machine, the same line continues an interrupted run.
+
+  stretto join --backup s3://bucket/runs --output out -- python train.py
+  stretto join --hosts a,b,c --copy --output out -- python train.py
+
+Options:
+  --hosts A,B,C  Run the command on these hosts over ssh.
+  --copy         With --hosts: copy this project to them.
+  --install      With --hosts: install Stretto where it is missing.
+  --machines N   Begin here, and print the line for the other machines.
+  --local N      Run N copies on this machine, which divide its GPUs.
+  --output DIR   The folder that the command writes, to back up and to fetch.
+  --backup URL   Keep the run in a bucket, so that it outlives all machines.
+  --resume       Continue the run that was stopped last in this folder.
+  --fastest      Allow larger batches if they are far faster. That trains
+                 another model.
+  --help         Show all options."""
 
 
 class _CommandAfterDashes(click.Command):
@@ -75,7 +98,10 @@ class _CommandAfterDashes(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         at = args.index("--") if "--" in args else len(args)
         ctx.meta["command"] = tuple(args[at + 1 :])
-        if not ctx.meta["command"] and not {"-h", "--help"} & set(args):
+        if "-h" in args[:at]:
+            click.echo(_SHORT_HELP)
+            ctx.exit()
+        if not ctx.meta["command"] and "--help" not in args:
             raise UsageError("put your training command after --, as in: stretto join -- python train.py")
         rest = super().parse_args(ctx, args[:at])
         if rest:  # (click would repeat them, and one may be the invitation)
@@ -123,10 +149,10 @@ class _CommandAfterDashes(click.Command):
     "--strategy",
     metavar="TEXT",
     help="allreduce shares steps, and sums their gradients on any link. With "
-    "allreduce(codec=scaled_int4) or scaled_int8, they are rounded. A strategy with "
+    "allreduce(codec=scaled_int4) or scaled_int8, they are quantized. A strategy with "
     "local steps, such as diloco, fixes the interval and makes --divide default to epochs; a slow machine then makes "
     "all its steps, and each script that does not lag keeps its own learning rates. Both turn off the default "
-    "--lr-factor and the guessing of shares. [default: shared steps all-reduce, with the least rounding that costs "
+    "--lr-factor and the guessing of shares. [default: shared steps all-reduce, with the least quantization that costs "
     "little time. Divided epochs, and links that are far too slow, get DiLoCo with an interval that suits the link]",
 )
 @click.option(
@@ -162,7 +188,7 @@ class _CommandAfterDashes(click.Command):
     metavar="X",
     help="Multiply all learning rates by X inside optimizer steps; 1 keeps the script's rates. [default: for Adam and "
     "its relatives, 1.3, 1.7 or 2.2 if 2, 4 or 8 machines divide an epoch, with a shorter momentum; 1 with --strategy "
-    "or --steps. Shared steps get a similar factor while they average their weights every 4 steps]",
+    "or --steps. Shared steps get a similar factor during local SGD with an interval of 4]",
 )
 @click.option(
     "--share",
@@ -354,8 +380,10 @@ def _make_launch(command: tuple[str, ...], given: dict[str, Any]) -> Launch:
     data = check_choice(given["data"] or "auto")
     divide = _choose_divide(given, strategy)
     if given["fastest"] and (divide != "auto" or strategy is not None or given["share"]):
+        names = ("strategy", "share", "steps", "lr_factor", "divide_schedule", "divide", "data")
+        rival = next(name for name in names if _is_given(given[name]) and given[name] != "auto").replace("_", "-")
         raise UsageError(
-            "--fastest lets the run choose how it divides the work, but another option names that; leave one out"
+            f"--fastest lets the run choose how it divides the work, but --{rival} fixes that; leave one out"
         )
     options = Options(
         fastest=bool(given["fastest"]),
@@ -441,9 +469,12 @@ def _imitate(launch: Launch, given: dict[str, Any]) -> int:
         say("--local 1 restarts a crashed script, but saves no run for a later command. For that, leave --local out")
         return run_imitated(launch, machines, options, _begin_event_log(launch), _make_display(given))
     with local_runs.saving(launch, resumes=given["resume"]) as launch:
+        say(f"the run {'continues' if given['resume'] else 'begins'} on this machine, in {machines} copies")
         code = run_imitated(launch, machines, options, _begin_event_log(launch), _make_display(given))
         if not code:
             local_runs.forget(launch)
+        elif code - 128 in (signal.SIGINT, signal.SIGTERM):
+            say(describe_stop(local_runs.find_saved_state(launch)))
     return code
 
 
@@ -520,7 +551,7 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
     if former is not None and former.outcome is None:
         return _return_to(former, launch, given)
     if former is not None and former.outcome is not None and on_hosts.is_awaited(former, launch):
-        say(f"{former.name} {launcher.describe_outcome(former)}")
+        say(f"{former.display_name} {launcher.describe_outcome(former)}")
         if on_hosts.finish(former.name, given["ssh"], given["fetch_to"]):
             say("nothing was trained now, since this command had finished before. To train again, repeat it")
             return former.outcome.exit_code
@@ -545,7 +576,7 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
             say=say,
         )
     planned = launcher.plan_run(job, hosts, given["ssh"] or "ssh", copies=given["copy"], say=say)
-    planned = replace(planned, launcher_files=checksums_of_command(launch.command))
+    planned = replace(planned, launcher_files=checksums_of_command(launch.command), installs=given["install"])
     if may_continue:
         planned = _prepare_one_host(planned, destination, given)
     else:
@@ -568,8 +599,8 @@ def _prepare_one_host(run: Run, destination: Path | None, given: dict[str, Any])
     if former is not None:
         send_backup(run)
         if not alone.claim(run):
-            raise UsageError(f"another job has just chosen to continue {former.name}; repeat the command")
-        alone.close(former, f"{run.name} continues it")
+            raise UsageError(f"another job has just chosen to continue {former.display_name}; repeat the command")
+        alone.close(former)
     return run
 
 
@@ -613,8 +644,9 @@ def _return_to(run: Run, launch: Launch, given: dict[str, Any]) -> int:
     if not given["resume"]:
         check_unchanged(run, launch.command)
     elif launch.command != run.job.command or changed_files(run.files | run.launcher_files):
-        raise UsageError(f"the hosts of {run.name} have another script or command; first run: stretto stop {run.name}")
-    say(f"{run.name} has not ended, so this command returns to it. To start anew, stop it first")
+        name = run.display_name
+        raise UsageError(f"the hosts of {name} have another script or command; first run: stretto stop {name}")
+    say(f"{run.display_name} has not ended, so this command returns to it. To start anew, stop it first")
     return _follow(run, given, is_new=False)
 
 
@@ -627,12 +659,14 @@ def _describe_risk(run: Run, *, is_attached: bool) -> str:
 def _follow(run: Run, given: dict[str, Any], *, is_new: bool) -> int:
     if given["detach"]:
         launcher.start_detached(run, given["ssh"])
-        say(f"{run.name} is running; see stretto status, logs, attach and stop")
+        say(f"{run.display_name} is running; see stretto status, logs, attach and stop")
         say(_describe_risk(run, is_attached=False))
         collecting.mention_unfetched(run)
         return 0
-    risk = _describe_risk(run, is_attached=True)
-    say(f"{run.name} is starting; Ctrl-C stops it, but closing this terminal does not. {risk[0].upper()}{risk[1:]}")
-    code = _runs_on_hosts.follow(run, _make_display(given), given["ssh"], is_new=is_new)
+    verb = "begins" if is_new and not run.job.resumes else "continues"
+    say(f"{run.display_name} {verb} on {run.names(run.present)}. Ctrl-C stops it, but closing this terminal does not")
+    display = _make_display(given)
+    display.say(Detail(_describe_risk(run, is_attached=True)))
+    code = _runs_on_hosts.follow(run, display, given["ssh"], is_new=is_new)
     on_hosts.finish(run.name, given["ssh"], given["fetch_to"])
     return code

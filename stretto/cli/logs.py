@@ -22,9 +22,9 @@ from stretto.launch.output import print_line
 def logs(run: str | None, follow: bool, hosts: str | None, ssh: str | None) -> None:
     """Print the output of RUN from all its hosts, in chronological order.
 
-    RUN is part of the name of a run on several machines. The default is the newest run.
+    RUN is part of the name of a run on several machines. The default is the newest, but one that runs goes first.
     """
-    with RunClient(launcher.find_run(run, hosts, ssh), ssh, stream="output.log") as client:
+    with RunClient(launcher.find_run(run, hosts, ssh, prefers_running=True), ssh, stream="output.log") as client:
         lines = sorted(client.catch_up(), key=lambda one: Line.parse(one[1]).time or "never")
         printed = _print(client.run, lines)
         if len(client.errors) == len(client.contacts):
@@ -37,7 +37,7 @@ def logs(run: str | None, follow: bool, hosts: str | None, ssh: str | None) -> N
         cause = client.run.outcome.cause
         for text in () if printed.issuperset(cause) else cause:  # (its host may be gone)
             print_line(text, False)
-        print_line(f"stretto: {client.run.name} {launcher.describe_outcome(client.run)}", False)
+        print_line(f"stretto: {client.run.display_name} {launcher.describe_outcome(client.run)}", False)
 
 
 def _print(run: Run, lines: list[tuple[int, str]]) -> set[str]:

@@ -19,4 +19,4 @@ def remove(names: str, run: str | None, hosts: str | None, ssh: str | None) -> N
     """
     found = launcher.find_run(run, hosts, ssh, is_only=True)
     found = launcher.remove_hosts(found, [name.strip() for name in names.split(",")], ssh)
-    _runs_on_hosts.say(f"{found.name} continues on {found.names(found.present)}")
+    _runs_on_hosts.say(f"{found.display_name} continues on {found.names(found.present)}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import time
+from collections.abc import Sequence
 from datetime import datetime
 from typing import Any, Final
 
@@ -19,7 +20,7 @@ from stretto.joined.result.collecting import describe_whereabouts
 from stretto.launch.hosts import launcher
 from stretto.launch.hosts.client import Contact, RunClient
 from stretto.launch.hosts.run import Run
-from stretto.launch.hosts.run_folder import Line, known_runs, may_be_running
+from stretto.launch.hosts.run_folder import Line, host_folders, known_runs, may_be_running
 from stretto.monitoring.events import Event, Host, HostBack, HostLost, Pulse, Training
 from stretto.monitoring.host_changes import HostChanges
 from stretto.monitoring.joined_run import JoinedRun, end_machines
@@ -32,6 +33,7 @@ _SHOWN_CHANGES: Final = 10
 _STALLED_SECONDS: Final = 30.0
 """After so long without a step, the status has the latest messages of the hosts."""
 _MESSAGES_PER_HOST: Final = 2
+_ERROR: Final = re.compile(r"\d+\| [\w.]*(Error|Exception)\b")
 
 
 @click.command()
@@ -41,19 +43,19 @@ _MESSAGES_PER_HOST: Final = 2
 def status(run: str | None, hosts: str | None, ssh: str | None, json: str | None) -> None:
     """Show whether RUN is still running, its progress, and the state of each host.
 
-    RUN is part of the name of a run on several machines. The default is the newest run.
+    RUN is part of the name of a run on several machines. The default is the newest, but one that runs goes first.
     """
     _output.check_json(json)
-    found = launcher.find_run(run, hosts, ssh)
+    found = launcher.find_run(run, hosts, ssh, prefers_running=True)
     size = _TIMELINE_BYTES if found.job.command else _RECENT_BYTES
     with RunClient(found, ssh, stream="events.jsonl", offset=-size, waits_for_all=False) as client:
         events = _runs_on_hosts.read_events(client)
     pulse = next((event for event in reversed(events) if isinstance(event, Pulse)), None)
     found, console = client.run, _output.console(json)
     state, description = _state(client)
-    console.print(f"{found.name} {description}")
+    console.print(f"{found.display_name} {description}")
     if found.outcome is not None and found.outcome.cause:
-        console.print(f"{found.outcome.cause[0].removeprefix('stretto: ')}; see stretto logs")
+        console.print(f"{_find_error(found.outcome.cause)}; see stretto logs")
     step, stepped_at = (pulse.step, pulse.wall) if pulse else (None, 0.0)
     now = Overview()
     if any(isinstance(event, Training) for event in events):
@@ -70,8 +72,10 @@ def status(run: str | None, hosts: str | None, ssh: str | None, json: str | None
             doing if found.job.command else f"agent {label} {doing}" for label, doing in row["agents"].items()
         )
         table.add_row(row["name"], agents or row["state"])
-    console.print(table)
-    if (safety := safety_of(found)) is not None:
+    is_empty = state == "failed" and (found.outcome is None or found.outcome.is_before_training)
+    if not is_empty:
+        console.print(table)
+    if (safety := None if is_empty else safety_of(found)) is not None:
         console.print(safety.text, style=None if safety.is_recent else "yellow", soft_wrap=True)
     if state == "unknown" and (advice := describe_resuming(found)):
         console.print(advice, soft_wrap=True)
@@ -79,12 +83,12 @@ def status(run: str | None, hosts: str | None, ssh: str | None, json: str | None
         console.print(whereabouts, soft_wrap=True)
     for line in _explain_waiting(found, ssh, stepped_at) if state == "running" and found.has_begun else ():
         console.print(line, soft_wrap=True)
-    if others := [other.name for other in known_runs() if may_be_running(other) and other.name != found.name]:
+    if others := [other.display_name for other in known_runs() if may_be_running(other) and other.name != found.name]:
         console.print(f"other runs that may be running: {', '.join(others)}")
     _output.write_json(
         json,
         {
-            "name": found.name,
+            "name": found.display_name,
             "state": state,
             "step": step,
             "safe_step": safety.step if safety else None,
@@ -93,6 +97,12 @@ def status(run: str | None, hosts: str | None, ssh: str | None, json: str | None
             "hosts": rows,
         },
     )
+
+
+def _find_error(cause: Sequence[str]) -> str:
+    """Returns the line that says most about a failure."""
+    errors = (line for line in reversed(cause) if _ERROR.match(line) and not cause[0].startswith("stretto: "))
+    return next(errors, cause[0]).removeprefix("stretto: ")
 
 
 def _name_machine_states(rows: list[dict[str, Any]], events: list[Event]) -> None:
@@ -151,6 +161,8 @@ def _state(client: RunClient) -> tuple[str, str]:
     if any(contact.is_running for contact in client.contacts.values()):
         restarts = run.attempt.restarts.deaths
         return "running", "is running" + (f"; restarts from the checkpoint: {restarts}" if restarts else "")
+    if run.is_invited and any(folder.read_note("untrained") for folder in host_folders(run.name).values()):
+        return "failed", "has failed before it began to train; stretto logs shows why"
     if run.is_invited:
         return "interrupted", "is not running on this machine; its stretto join command with --resume returns to it"
     if client.errors:

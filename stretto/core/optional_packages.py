@@ -2,10 +2,24 @@
 
 from __future__ import annotations
 
+import shlex
+import shutil
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from importlib.util import find_spec
 
 from stretto.errors import UsageError
+
+
+def install_command(*packages: str) -> str:
+    """Return the command that installs packages for this Python. The ``pip`` of a shell may belong to another one."""
+    if find_spec("pip") is None and shutil.which("uv"):
+        return shlex.join(["uv", "pip", "install", *packages, "--python", sys.executable])
+    pip = (
+        [sys.executable, "-m", "pip", "install"] if find_spec("pip") else ["pip", "--python", sys.executable, "install"]
+    )
+    return shlex.join([*pip, *packages])
 
 
 @contextmanager

@@ -22,13 +22,11 @@ class Words:
 
     Attributes:
         is_joined: whether the command is ``stretto join``.
-        is_invited: whether the machines came with an invitation. Their users know them only by their host names.
-        hosts: the host of each label, if known.
+        hosts: the host of each label, if known. A label need not be a machine's number, so machines go by these.
         own_host: the host that speaks, if its lines are shown among those of others.
     """
 
     is_joined: bool = False
-    is_invited: bool = False
     hosts: Mapping[int, str] = field(default_factory=dict)
     own_host: str = ""
 
@@ -60,7 +58,7 @@ class Words:
         """Return the names of several processes."""
         agents = sorted(label for label in labels if 0 <= label < FIRST_SERVER)
         servers = sorted(label - FIRST_SERVER for label in labels if label >= FIRST_SERVER)
-        if self.is_invited and all(label in self.hosts for label in agents):
+        if self.is_joined and all(label in self.hosts for label in agents):
             named = ", ".join(self.hosts[label] for label in agents)
         else:
             named = _list(self.agent, agents)
@@ -71,7 +69,7 @@ class Words:
         """Return a remark for the end of a sentence that says on which other hosts these processes are."""
         elsewhere = [label for label in sorted(labels) if self.hosts.get(label, self.own_host) != self.own_host]
         places = ", ".join(f"{self.name(label)} is on {self.hosts[label]}" for label in elsewhere[:_MAX_LISTED])
-        return f" ({places})" if places and not self.is_invited else ""
+        return f" ({places})" if places and not self.is_joined else ""
 
 
 def own_words() -> Words:

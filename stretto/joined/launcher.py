@@ -7,7 +7,7 @@ import shlex
 import shutil
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
@@ -19,9 +19,10 @@ from stretto.errors import ScriptFailed, UsageError
 from stretto.hooks.files.versions import list_stores
 from stretto.joined.backup import buckets
 from stretto.joined.launch import SHARED_PATHS_VARIABLE, Launch
+from stretto.joined.saved.header import read_header
 from stretto.launch.agent_process import Outcome
 from stretto.launch.display import Display
-from stretto.launch.hosts.run import Job, Run
+from stretto.launch.hosts.run import Job, Run, display_name_of
 from stretto.launch.hosts.script_files import changed_files
 from stretto.launch.local import LaunchOptions, agent_environment
 from stretto.launch.output import print_line
@@ -33,7 +34,7 @@ from stretto.transport.secret import new_secret
 MACHINE_MODULE: Final = "stretto.joined.machine"
 _OPTION_NAMES: Final = {"trusts_data": "trust_data", "last_step": "steps", "divides_schedule": "divide_schedule"}
 STOP_NOTICE: Final = "stopping; the command gets the signal, and only what it saves is kept (stop again to kill it)"
-SAVE_NOTICE: Final = "saving and stopping; the same command with --resume continues the run (stop again to kill it)"
+SAVE_NOTICE: Final = "saving and stopping (a further Ctrl-C would kill the script at once)"
 
 
 def encode(launch: Launch) -> str:
@@ -91,6 +92,15 @@ def run_imitated(
 def _remove_hidden_versions(notes: Path) -> None:
     for store in list_stores(notes):
         shutil.rmtree(store, ignore_errors=True)
+
+
+def describe_stop(saved: Path | None, *, needs_resume: bool = True) -> str:
+    """Return the last line of a run that a signal has stopped on this machine. ``saved`` is its saved state."""
+    with suppress(OSError):
+        if saved is not None:
+            line = f"the run has stopped, and step {read_header(saved).total_steps:,} is saved on this machine"
+            return f"{line}. To continue, repeat the command" + " with --resume" * needs_resume
+    return "the run has stopped before it saved a step here"
 
 
 def say(text: str) -> None:
@@ -158,9 +168,11 @@ def _spell(field: str, value: object) -> str:
 
 def check_options(run: Run, launch: Launch) -> None:
     """Refuse to continue a run with other options than its own."""
-    _check_options(run.name, launch_of(run), launch)
+    _check_options(run.display_name, launch_of(run), launch)
     if launch.backup not in ("", launch_of(run).backup):
-        raise UsageError(f"{run.name} began with another --backup. To change it, run stretto stop, and add --resume")
+        raise UsageError(
+            f"{run.display_name} began with another --backup. To change it, run stretto stop, and add --resume"
+        )
 
 
 def _check_options(name: str, before: Launch, launch: Launch) -> None:
@@ -175,8 +187,8 @@ def check_unchanged(run: Run, command: tuple[str, ...]) -> None:
     """Refuse to return to an interrupted run with another script, unasked."""
     if changed := changed_files(run.files | run.launcher_files) + ["the command"] * (command != run.job.command):
         raise UsageError(
-            f"{run.name} was interrupted, and this has changed since it began: {', '.join(changed)}. Add --resume to "
-            f"continue it anyway. To start anew, first run: stretto stop {run.name}"
+            f"{run.display_name} was interrupted, and this has changed since it began: {', '.join(changed)}. Add "
+            f"--resume to continue it anyway. To start anew, first run: stretto stop {run.display_name}"
         )
 
 
@@ -185,18 +197,18 @@ def check_unambiguous(unfinished: Sequence[Run], command: tuple[str, ...]) -> No
     same = next((run for run in unfinished if run.job.command == command), None)
     if same is not None and same.name != unfinished[0].name:
         raise UsageError(
-            f"--resume: the last run is {unfinished[0].name}, but this is the command of {same.name}; name one of them "
-            "with --resume-from"
+            f"--resume: the last run is {unfinished[0].display_name}, but this is the command of "
+            f"{same.display_name}; name one of them with --resume-from"
         )
 
 
 def mention_other_command(run: Run, command: tuple[str, ...]) -> None:
     if command != run.job.command:
-        say(f"{run.name} had another command. This one gets its weights and its place in the data")
+        say(f"{run.display_name} had another command. This one gets its weights and its place in the data")
 
 
 def mention_unfinished(run: Run) -> None:
-    say(f"a new run begins. To continue the last one instead, press Ctrl-C and add --resume-from {run.name}")
+    say(f"a new run begins. To continue the last one instead, press Ctrl-C and add --resume-from {run.display_name}")
 
 
 def resuming(run: Run, launch: Launch) -> Launch:
@@ -215,8 +227,8 @@ def continuing(name: str, before: Launch, launch: Launch) -> Launch:
     """Return the launch that continues the run of this name, which had the launch ``before``."""
     before = _with_division_of(launch, _with_fastest_of(launch, before))
     may_share_steps = before.options.divide != "epochs"  # (then any number of machines can continue)
-    _check_options(name, before, replace(launch, machines=before.machines) if may_share_steps else launch)
-    say(f"this run continues {name}")
+    wanted = replace(launch, machines=before.machines) if may_share_steps else launch
+    _check_options(display_name_of(name, before.resumes), before, wanted)
     return replace(
         launch,
         options=before.options,

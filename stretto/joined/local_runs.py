@@ -66,6 +66,12 @@ def forget(launch: Launch) -> None:
         shutil.rmtree(launch.saved_in, ignore_errors=True)
 
 
+def find_saved_state(launch: Launch) -> Path | None:
+    """Return the latest one of any copy."""
+    files = Path(launch.saved_in).glob("[0-9]*") if launch.saved_in else ()
+    return max(files, key=os.path.getmtime, default=None)
+
+
 def _has_states(folder: Path) -> bool:
     return any(folder.glob(f"{_STATES}/[0-9]*"))
 

@@ -131,6 +131,16 @@ class ProcessRun:
         return self.selection is None or self.selection.role.is_shown
 
     @property
+    def machine(self) -> int | None:
+        """Under ``stretto join``, its number in the run, if that is known."""
+        return None if self.selection is None else self.selection.role.machine
+
+    def set_prefix(self, prefix: str) -> None:
+        self.prefix = prefix
+        for pipe in filter(None, (self.out, self.err)):
+            pipe.prefix = prefix
+
+    @property
     def has_failed_to_act(self) -> bool:
         """Whether the script has ended with ``ActingFailed``: its environment or policy has failed."""
         return (self.held_traceback.last_error() or "").startswith(f"{ActingFailed.__module__}.{ActingFailed.__name__}")

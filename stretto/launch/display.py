@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import stat
 import sys
 import threading
+import time
 from contextlib import suppress
 from typing import Final, Self
 
@@ -15,6 +17,8 @@ from stretto.launch.output import kind_of
 from stretto.launch.process_poller import LineHandler
 
 _REMEMBERED: Final = 1000
+_SAME_EVENT_SECONDS: Final = 60.0
+_TRACEBACK: Final = re.compile(r"Traceback.{0,20}\(most recent call last\)")
 _ERASE: Final = "\r\x1b[K"
 _CONTROL: Final = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]|[\x00-\x1f]")
 
@@ -42,7 +46,8 @@ class Display:
     def __init__(self, show: LineHandler, *, is_brief: bool = False) -> None:
         self.is_brief = is_brief
         self._show = show
-        self._first_speakers: dict[str, str] = {}
+        self._first_speakers: dict[str, tuple[str, float]] = {}
+        self._in_traceback: set[str] = set()
         self._has_terminal = has_terminal()
         self._lock = threading.Lock()
         self._bar = self._progress = self._drawn = ""
@@ -67,7 +72,7 @@ class Display:
         if kind.startswith("quiet" if self.is_brief else "recalled"):
             return
         with self._lock:
-            if kind == "common" and self.is_brief and self._has_another_said(line):
+            if self.is_brief and not kind.endswith("out") and self._is_repeated(kind, line):
                 return
             if self._drawn:
                 _write(_ERASE)
@@ -75,11 +80,22 @@ class Display:
             if self._drawn:
                 _write(self._drawn)
 
-    def _has_another_said(self, line: str) -> bool:
-        speaker, _, text = line.partition(" ")
+    def _is_repeated(self, kind: str, line: str) -> bool:
+        """Return whether another machine has said the same. Tracebacks stay whole, though they share their frames."""
+        speaker, separator, text = line.partition("| ")
+        is_in_traceback = speaker in self._in_traceback or _TRACEBACK.search(text) is not None
+        self._in_traceback.discard(speaker)
+        if is_in_traceback and (_TRACEBACK.search(text) or text.startswith(" ")):
+            self._in_traceback.add(speaker)
+        if is_in_traceback or not (separator and speaker.isdigit()):
+            return False
         if len(self._first_speakers) > _REMEMBERED:
             del self._first_speakers[next(iter(self._first_speakers))]
-        return self._first_speakers.setdefault(text, speaker) != speaker
+        first, until = self._first_speakers.get(text, (speaker, 0.0))
+        if first != speaker and time.monotonic() < until:
+            return True
+        self._first_speakers[text] = speaker, math.inf if kind == "common" else time.monotonic() + _SAME_EVENT_SECONDS
+        return False
 
     def set_bar(self, text: str) -> None:
         """Show the unfinished line of a script, which goes before Stretto's own progress."""

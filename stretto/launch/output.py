@@ -12,7 +12,7 @@ import sysconfig
 from pathlib import Path
 from typing import IO, Final
 
-from stretto.core.user_messages import CommonWarning, UserMessage, decode
+from stretto.core.user_messages import CommonWarning, Detail, UserMessage, decode
 from stretto.core.words import Words
 
 _CHUNK: Final = 1 << 16
@@ -29,6 +29,9 @@ _INDENTED: Final = re.compile(rf"{_PREFIX}  ")
 _RANK: Final = re.compile(r"\[rank\d+\]: ")
 """What ``torch.distributed`` puts before each line of a traceback."""
 _LIBRARIES: Final = (str(Path(__file__).parents[1]), *(sysconfig.get_path(name) for name in ("stdlib", "purelib")))
+_INTERRUPTION: Final = re.compile(
+    r"KeyboardInterrupt|[\w.]*SignalException|Exception ignored in|During handling of the|The above exception was"
+)
 _OWN_ERROR: Final = "stretto.errors."
 
 
@@ -71,7 +74,7 @@ class Pipe:
         os.set_blocking(source.fileno(), False)
         self.source = source
         self.open = True
-        self._prefix = prefix
+        self.prefix = prefix
         self._rest = b""
 
     def read(self) -> list[str]:
@@ -87,7 +90,7 @@ class Pipe:
             lines.append(self._rest)
             self._rest = b""
         self.open = bool(data)
-        return [self._prefix + _decode_line(line) for line in lines if not line.endswith(_CURSOR_UP)]
+        return [self.prefix + _decode_line(line) for line in lines if not line.endswith(_CURSOR_UP)]
 
     @property
     def unfinished_line(self) -> str:
@@ -100,7 +103,7 @@ class Pipe:
         while self.open and (more := self.read()):
             lines += more
         if self._rest:
-            lines.append(self._prefix + _decode_line(self._rest))
+            lines.append(self.prefix + _decode_line(self._rest))
             self._rest = b""
         return lines
 
@@ -176,6 +179,23 @@ class HeldTraceback:
         self._released, self._released_last = self.first_error(), self.last_error()
         lines, self._lines, self.held_since = self._lines, [], None
         return _without_library_frames(lines) if (self._released_last or "").startswith(_OWN_ERROR) else lines
+
+
+class StopFilter:
+    """Turns the tracebacks of a command that was asked to stop into details. An error of its own keeps its line."""
+
+    def __init__(self) -> None:
+        self._is_in_traceback = False
+
+    def mark(self, line: str, prefix: str) -> str:
+        text = _RANK.sub("", line.removeprefix(prefix), count=1)
+        is_frame = _TRACEBACK in text or (self._is_in_traceback and text[:1] in ("", " "))
+        self._is_in_traceback |= is_frame  # (the tracebacks of several ranks and workers are interleaved)
+        if message_of(line) is not None or not (is_frame or _INTERRUPTION.match(text)):
+            return line
+        detail = MessageLine(line)
+        detail.message = Detail(text)
+        return detail
 
 
 def _without_library_frames(lines: list[str]) -> list[str]:

@@ -18,7 +18,7 @@ from stretto.core.signals import FOR_SCRIPTS, do_nothing
 from stretto.core.user_messages import PIPE_VARIABLE
 from stretto.core.words import COMMAND_VARIABLE, Words
 from stretto.launch.agent_process import ProcessRun
-from stretto.launch.output import MessagePipe, Pipe, read_message
+from stretto.launch.output import MessagePipe, Pipe, StopFilter, read_message
 from stretto.launch.process_groups import CleanupProcess
 from stretto.launch.roles import Selection
 
@@ -53,6 +53,8 @@ class ProcessPoller:
         """Whether standard error is read but not shown, because all processes are being ended."""
         self.extra_hold_seconds = 0.0
         """How much longer than usual the traceback of a running process is held back."""
+        self.stop_filter: StopFilter | None = None
+        """Is set once the commands of ``stretto join`` have been asked to stop."""
         self._on_signal = on_signal
         self._runs: list[ProcessRun] = []
         self._shown_tracebacks: dict[str, ProcessRun] = {}
@@ -159,7 +161,12 @@ class ProcessPoller:
 
     def _follow_role(self, run: ProcessRun) -> None:
         """A command that has failed has written all its lines."""
-        if run.selection is not None and run.selection.refresh():
+        if run.selection is None:
+            return
+        has_failed = run.selection.refresh()
+        if run.machine is not None:
+            run.set_prefix(f"{run.machine}| ")
+        if has_failed and self.stop_filter is None:
             self._read_remaining(run)
             run.selection.recall()
 
@@ -186,7 +193,9 @@ class ProcessPoller:
         is_error = pipe is not run.out
         if pipe is run.messages:
             lines = [read_message(line, self.words, run.prefix) for line in lines]
-        if is_error:
+        if is_error and self.stop_filter is not None:
+            lines = [*run.held_traceback.release(), *(self.stop_filter.mark(line, run.prefix) for line in lines)]
+        elif is_error:
             lines = run.held_traceback.filter(lines, time.monotonic())
         for line in lines:
             if self.hide_errors and is_error:

@@ -28,10 +28,16 @@ _LAST_LINES: Final = 10
 
 
 class Role(msgspec.Struct, frozen=True):
-    """``failures``: how often the command has failed under this machine process."""
+    """What a machine process tells its supervisor.
+
+    Attributes:
+        failures: how often the command has failed under this machine process.
+        machine: its number in the run, once it has one. A replacement takes that of the lost machine.
+    """
 
     is_shown: bool = True
     failures: int = 0
+    machine: int | None = None
 
 
 class RoleFile:

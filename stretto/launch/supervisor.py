@@ -41,7 +41,7 @@ from stretto.core.words import Words
 from stretto.errors import DataError, NetworkError, ScriptFailed, TurnedAway
 from stretto.launch.agent_process import AgentProcess, Outcome, ProcessRun, RestartPolicy
 from stretto.launch.endings import UNSAVED, OpenFailure, save_ending, unfinished_first_agent
-from stretto.launch.output import message_of
+from stretto.launch.output import StopFilter, message_of
 from stretto.launch.process_poller import LineHandler, ProcessPoller
 from stretto.launch.roles import RoleFile, Selection
 from stretto.membership.coordinator_process import CoordinatorHandle, CoordinatorOptions, with_import_path
@@ -260,6 +260,7 @@ class Supervisor:
             return
         self._begin_to_end(_SAVE_SECONDS)
         self._is_saving = True
+        self._poller.stop_filter = StopFilter() if self._runs_commands else None
         for agent in self._training_agents:
             if agent.is_running:
                 pid = agent.run.group.pgid
@@ -343,7 +344,9 @@ class Supervisor:
         return [agent for agent in self._agents if not agent.is_server]
 
     def _name(self, agent: AgentProcess) -> str:
-        return self.words.name(agent.label)
+        if agent.run.machine is None:
+            return self.words.name(agent.label)
+        return f"machine {agent.run.machine}" + (f" ({self.words.own_host})" if self.words.own_host else "")
 
     def _print(self, line: str) -> None:
         self._poller.show(f"stretto: {line}", True)
@@ -542,9 +545,9 @@ class Supervisor:
         self._ended_with_it = [
             a for a in self._agents if a is not failed_agent and (a.is_running or a in self._disconnected)
         ]
-        if failed_agent.run.outcome is Outcome.FAILED and (error := failed_agent.run.held_traceback.last_error()):
-            host = f" ({self.words.own_host})" if self.words.is_joined and self.words.own_host else ""
-            self._print(f"{self._name(failed_agent)}{host} failed: {error.removeprefix('stretto.errors.')}")
+        error = failed_agent.run.held_traceback.last_error()
+        if failed_agent.run.outcome is Outcome.FAILED and error and not self._runs_commands:  # (a machine says more)
+            self._print(f"{self._name(failed_agent)} failed: {error.removeprefix('stretto.errors.')}")
         self._poller.show_traceback(failed_agent.run)
         self.terminate()
 

@@ -49,11 +49,11 @@ CASES = {
     "slices": Case(f"{TWO} --strategy=allreduce", has_batch_norm=False, says="slice each batch"),
     "micro-batches": Case(f"{TWO} --strategy=allreduce", accumulation=4),
     "turns": Case("--local=2 --divide=turns", 0.5, dropout=0.02, rnn_dropout=0.02, says="take turns"),
-    "one-machine": Case("--local=1", dropout=0.2, victim="0", says="continues from its saved state"),
+    "one-machine": Case("--local=1", dropout=0.2, victim="0", says="replays its finished steps"),
     "rounded": Case(f"{TWO} --strategy=allreduce(codec=scaled_int4)", 0.2, accumulation=2, dropout=0.02, victim=None),
     "distillation": Case(f"{TWO} --strategy=allreduce", accumulation=8),
     "compiled": Case(f"{TWO} --strategy=allreduce", accumulation=2, victim=None, compiles=True),
-    "lora": Case(f"{TWO} --strategy=allreduce", accumulation=2, says="all machines have the final model"),
+    "lora": Case(f"{TWO} --strategy=allreduce", accumulation=2, says="It matches single-machine training"),
 }
 
 

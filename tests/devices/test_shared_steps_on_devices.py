@@ -86,7 +86,7 @@ def test_rounded_gradients_give_all_machines_one_model_and_keep_the_overflow(tmp
     first, second = run(tmp_path, kind, "--strategy=allreduce(codec=scaled_int8)")
     torch.testing.assert_close(first, second, rtol=0, atol=0)
     torch.testing.assert_close(first, alone, rtol=0, atol=0.03)
-    assert "rounded to 8 bits in 20 of the steps" in (tmp_path / "said").read_text()
+    assert "quantized to 8 bits in 20 of the steps" in (tmp_path / "said").read_text()
 
 
 @pytest.mark.parametrize("kind", ["fsdp", "amp"])

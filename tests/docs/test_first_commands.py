@@ -124,7 +124,7 @@ def test_in_a_new_clone_the_demo_ends_as_the_readme_shows(in_new_clone):
 def test_in_a_new_clone_the_quick_start_installs_and_joins(in_new_clone, tmp_path):
     """A backend that uv refuses keeps it away from the index of PyTorch."""
     said = in_new_clone("export UV_TORCH_BACKEND=unreachable", *INSTALL)
-    assert "default build" in said and "epoch 10: 45 steps" in said and "all machines have the final model" in said
+    assert "default build" in said and "epoch 10: 45 steps" in said and "the run has finished" in said
     assert len({(tmp_path / f"clone/out-{machine}/model.pt").read_bytes() for machine in (0, 1)}) == 1
 
 
@@ -198,7 +198,7 @@ def test_the_first_error_is_shown_with_its_host(hosts):
     failure = 'if os.uname().nodename == "b":\n            raise torch.OutOfMemoryError("no room")\n        '
     script.write_text(script.read_text().replace("optimizer.step()", failure + "optimizer.step()"))
     code, said = type_in(hosts, QUICK_START[0])
-    assert code == 1 and "OutOfMemoryError: no room" in said and "on b, the training ended" in said
+    assert code == 1 and "OutOfMemoryError: no room" in said and "on b, the run ended" in said
     assert "b 1| torch.OutOfMemoryError: no room" in type_in(hosts, "stretto logs")[1]
 
 

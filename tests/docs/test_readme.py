@@ -91,6 +91,8 @@ def test_the_speedups_and_the_models_on_four_hosts_are_the_measured_ones() -> No
     models = {
         "not that of one machine": "another",
         "gradients were rounded": "nearly the same",
+        "quantized gradients": "nearly the same",
+        "matches the script running alone": "same",
         "matches single-machine training": "same",
     }
     recipes = train_paced.RECIPES | train_paced.VARIANTS

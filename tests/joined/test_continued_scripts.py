@@ -125,7 +125,7 @@ def test_an_edit_of_a_file_that_the_script_has_used_begins_a_new_run(jobs, name,
     (training.project / name).write_text("x = 2")
     training.options += options
     training.finish()
-    assert ("continues from its saved state" in training.said) == bool(options)
+    assert ("replays its finished steps" in training.said) == bool(options)
     assert options or name in training.said
 
 
@@ -133,7 +133,7 @@ def test_a_file_that_the_script_reads_and_writes_is_no_edit(jobs):
     source = "starts = Path('starts.txt')\nstarts.write_text(starts.read_text() + 'x')\n"
     training = jobs(source=source + LOOP + "    pass", files={"starts.txt": "x"})
     training.finish(Stop(0.3), Stop(0.6))
-    assert training.said.count("continues from its saved state") == 2 and is_as_alone(training)
+    assert training.said.count("replays its finished steps") == 2 and is_as_alone(training)
 
 
 # Nothing invented reaches a file, and no file is lost
@@ -247,7 +247,7 @@ def test_a_backup_has_a_small_file_as_it_was_at_the_save(jobs):
     )
     training = jobs(source=source)
     training.finish(Stop(0.9, "power cut", takes_disk=True))
-    assert is_as_alone(training) and "was interrupted" in training.said
+    assert is_as_alone(training) and "was interrupted, and continues" in training.said
 
 
 @pytest.mark.parametrize(

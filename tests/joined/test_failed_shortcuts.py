@@ -121,7 +121,7 @@ def test_a_script_that_raises_in_the_first_test_of_its_loss_still_trains(join):
 def test_an_error_of_the_script_ends_the_run_after_one_more_start(join, arguments):
     ended = join("own", file=__file__, **arguments)
     assert ended.code == 1 and ended.said.count("scripts start") == 1
-    assert "failed: AssertionError: a bug of the script" in ended.said
+    assert "| AssertionError: a bug of the script" in ended.said
 
 
 def test_a_start_that_fails_at_the_same_place_leaves_the_best_model_of_the_first_one(join):

@@ -113,7 +113,7 @@ def test_a_training_that_begins_apart_and_is_then_shared_is_that_of_the_script_a
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_loop_without_accumulation_keeps_its_training_by_default(compare, seed):
     both = compare("--divide=auto", seed=seed, **generated_scripts.draw_sliced(seed))
-    assert "slice each batch" in both.said and "may change this training" not in both.said
+    assert "slice each batch" in both.said and "may change this run" not in both.said
     if both.training.failure and both.training.loop == "lightning" and WARNING in both.said:  # Steps lack a slice.
         assert CLAIM not in both.said
         if both.training.precision != "scaled":  # (that slice may be the one that overflows)
@@ -144,7 +144,7 @@ def test_rounded_gradients_stay_close_to_the_script_alone(compare, seed):
     assert CLAIM not in both.said and "drifted" not in both.said
     if not find_excuse(both.training, both.said):
         both.assert_equal(rounding)
-        assert f"rounded to {bits} bits in" in both.said
+        assert f"quantized to {bits} bits in" in both.said
 
 
 @pytest.mark.sampled(2, among="^(4|unequal rates)$")  # (in both, one machine overflows in a local step)

@@ -116,7 +116,7 @@ def test_idle_steps_show_the_norms_before_and_after_each_clipping(run):
 
 def test_forced_turns_warn_of_an_optimizer_without_a_rule(run):
     ended, _ = run("--divide=turns", noise_scale=3, habit="momentum")
-    assert "turns may harm this training, since the optimizer" in ended.said
+    assert "turns may harm this run, since the optimizer" in ended.said
 
 
 if __name__ == "__main__":

@@ -109,7 +109,7 @@ def test_machines_train_together_by_the_printed_line_and_no_log_has_the_secret(t
         for process in started:
             process.kill()
     assert [process.returncode for process in started] == [0, 0, 0], said
-    assert all("all machines have the final model" in error for _, error in said)
+    assert all("the run has finished" in error for _, error in said)
     assert (3 * torch.load(tmp_path / "2.pt")["counts"]).tolist() == pytest.approx([2] * 96)
     logs = [path.read_text() for path in (tmp_path / "state").rglob("*") if path.suffix in (".log", ".jsonl")]
     assert len(logs) > 3 and re.search(r"/3/(\S+)", line)[1].strip("'") not in str([logs, said])

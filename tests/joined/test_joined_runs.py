@@ -63,7 +63,7 @@ def join(monkeypatch, tmp_path, capfd):
         said = capfd.readouterr().err
         print(said)
         has_reason = "the model is that of one machine" in said or "one machine has made" in said
-        assert "matches single-machine" not in said or has_reason or not shows_all
+        assert "It matches" not in said or has_reason or not shows_all
         return Ended(ending.value.code, said)
 
     return run

@@ -287,7 +287,7 @@ def test_the_same_command_outlives_three_losses_of_its_machine_and_its_disk(tmp_
         finally:
             cut_power(job)
             print(said := (disk / "said").read_text())
-        assert not saved or f"continues from its saved state, after step {saved}\n" in said
+        assert not saved or f"and then trains on after step {saved}\n" in said
         assert step is None or saved < step_in(bucket) < 80
         saved = step_in(bucket)
     assert job.returncode == 0 and "after 80 steps. It matches" in said

@@ -248,7 +248,7 @@ def test_a_spare_that_comes_back_leaves_the_logs_of_a_restarted_trainer_whole(jo
     choose(shared=31)
     said = compare(join, "plain", awaits_spare=True, logs=True, fault="script").said
     steps = [str(step + 1) for step in range(STEPS)]
-    assert "has replayed" in said and "machine 1 has caught up" in said
+    assert "replays its" in said and "machine 1 has caught up" in said
     assert Path("open.log").read_text().split() == steps and Path("appended.log").read_text().split() == 2 * steps
 
 

@@ -28,6 +28,6 @@ def test_a_stopped_script_ends_with_the_weights_files_and_numbers_that_it_has_al
     training = jobs(seed, has_output=has_output)
     print(stops := draw_stops(rng, has_output=has_output))
     training.finish(*stops)
-    record_property("replays", training.said.count("has replayed"))
+    record_property("replays", training.said.count("replays its"))
     assert not training.list_differences()
     assert training.claims_match

@@ -18,6 +18,7 @@ from stretto.launch.hosts.client import Contact
 from stretto.launch.hosts.reporter import Reporter
 from stretto.launch.hosts.run import AgentStatus, HostStatus
 from stretto.launch.hosts.ssh import HostError, NoAnswer
+from stretto.launch.output import StopFilter, kind_of
 from stretto.launch.process_poller import ProcessPoller
 from stretto.launch.roles import Role, RoleFile, Selection
 
@@ -69,6 +70,34 @@ def test_a_failure_shows_a_long_traceback_from_standard_output(tmp_path):
     assert follow(tmp_path, f"[*map(print, {lines})]", fails=True) == lines[1:]
 
 
+def test_an_error_of_all_machines_is_shown_once_but_each_traceback_is_whole():
+    shown = []
+    display = Display(lambda line, _: shown.append(line), is_brief=True)
+    for machine in range(2):
+        for text in ("usage: train.py", "Traceback (most recent call last):", "  a frame", f"Error{machine}", "bye"):
+            display.show(f"{machine}| {text}", True)
+    assert shown[5:] == ["1| Traceback (most recent call last):", "1|   a frame", "1| Error1"]
+
+
+def test_after_a_stop_only_an_error_of_the_script_s_own_is_left_of_its_tracebacks():
+    lines = ["saving", "[rank1]: Traceback (most recent call last):", "[rank1]:   a frame", "KeyboardInterrupt", ""]
+    lines += ["During handling of the above exception, another exception occurred:", "OSError: the disk is full"]
+    stop = StopFilter()
+    kinds = {line: kind_of(stop.mark(f"0| {line}", "0| "), True) for line in lines}
+    assert [line for line, kind in kinds.items() if kind == "err"] == ["saving", "OSError: the disk is full"]
+
+
+def test_the_prefix_of_a_replacement_is_the_number_of_the_machine_that_it_replaces(tmp_path):
+    shown = []
+    selection = Selection(file := RoleFile(tmp_path, 3), print)
+    file.save(Role(machine=1))
+    with ProcessPoller(lambda line, _: shown.append(line), print) as poller:
+        poller.start([sys.executable, "-Sc", "print('loss')"], os.environ, prefix="3| ", selection=selection)
+        while not poller.poll():
+            pass
+    assert shown == ["1| loss"]
+
+
 def statuses(*states):
     return [Status(label=m, machine=m, state=state, host="abc"[m]) for m, state in enumerate(states) if state]
 
@@ -102,7 +131,7 @@ def test_a_resumed_run_says_once_how_it_all_reduces():
     state = RunState(round=5, all_reduce=AllReduceState(bits=4, sizes={32: 8000, 4: 1000}, step=81))
     for _ in range(2):
         notices.on_state(state, RunConfig(options=Options(), machines=3, division="batches"))
-    assert len(said) == 2 and said[1].startswith("from step 81 on") and "rounded to 4 bits" in said[1]
+    assert len(said) == 2 and said[1].startswith("from step 81 on") and "quantized to 4 bits" in said[1]
 
 
 def test_the_bar_stays_below_the_lines_and_is_erased_at_the_end(monkeypatch, capsys):

@@ -2,15 +2,19 @@
 
 import ast
 import re
+import shlex
+import sys
 from pathlib import Path
 
 import msgspec
 import pytest
+from click.testing import CliRunner
 
 import stretto
 from stretto.cli.attach import attach
 from stretto.cli.join import join
 from stretto.core import user_messages as kinds
+from stretto.core.optional_packages import install_command
 from stretto.core.words import Words
 from stretto.hooks.settings import Options
 from stretto.joined.protocol.reporting.first_lines import describe_factor
@@ -52,6 +56,24 @@ def test_messages_name_only_what_stretto_join_has(pattern):
     said = "\n".join(messages)
     assert not foreign_options(said)
     assert not re.findall(r".*(?:\bagents?\b|(?<!\.)prepare\(\)|STRETTO_SECRET).*", said)
+
+
+def test_the_short_help_fits_on_one_screen_and_names_only_real_options():
+    text = CliRunner().invoke(join, ["-h"]).output
+    assert "--backup" in text and not foreign_options(text)
+    assert len(text.splitlines()) < 24 and max(map(len, text.splitlines())) <= 80
+
+
+def test_messages_use_the_words_of_the_field():
+    said = (text for pattern in OWN for path in ROOT.glob(pattern) for text in texts(ast.parse(path.read_text())))
+    assert not [
+        text for text in said if re.search(r"\b(rounded|rounding|averaging|[Aa] training\b(?! (loss|that)))", text)
+    ]
+
+
+def test_the_advice_to_install_a_package_names_the_python_that_lacks_it():
+    words = shlex.split(install_command("s3fs>=2024.6"))
+    assert sys.executable in words and "s3fs>=2024.6" in words
 
 
 def test_every_kind_of_message_has_a_sentence_for_stretto_join():

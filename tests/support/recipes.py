@@ -31,6 +31,6 @@ def start(line, folder, script=SCRIPT, **variables):
 def check(process, folder):
     """Return the output of a recipe that has trained the script's own model."""
     print(said := process.communicate()[0])
-    assert process.returncode == 0 and "all machines have the final model" in said
-    assert "It matches single-machine training" in said and list(folder.glob("out*/model.pt"))
+    assert process.returncode == 0 and "the run has finished" in said
+    assert "It matches" in said and list(folder.glob("out*/model.pt"))
     return said

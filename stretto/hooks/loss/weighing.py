@@ -138,7 +138,7 @@ class Weighing:
         reason = because(Cause.INEXACT_SLICES, clause)
         self._controller.training.note_deviation(reason)
         if self._controller.training.deviation != reason:
-            self.say_once(f"Slices may change this training, because {clause}.")
+            self.say_once(f"Slices may change this run, because {clause}.")
 
 
 def _judge_hidden(references: list[Reference], batch: Batch) -> str | None:

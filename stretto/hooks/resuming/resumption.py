@@ -347,7 +347,7 @@ class Resumption:
 
     def warn_of_slow_replay(self, work: str, advice: str) -> None:
         if self._rank.number == 0 and self._controller.training.is_alone:
-            self._say(f"a restart would {work}. Under a time limit, the training might then never end. {advice}")
+            self._say(f"a restart would {work}. Under a time limit, the run might then never end. {advice}")
 
     def warn_of_loading(self, reason: str) -> None:
         cause, _, advice = reason.removesuffix(", or its samples were not compared").partition(". ")

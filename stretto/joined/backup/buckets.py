@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import re
-import sys
 from collections.abc import Iterator
+from importlib.util import find_spec
 from typing import Final
 
 from stretto.checkpoint.filesystem import open_file_system
+from stretto.core.optional_packages import install_command
 from stretto.core.redaction import redact
 from stretto.errors import StrettoError, UsageError
 from stretto.joined.backup.store import Backup, BackupStore, hash_command
 from stretto.joined.launch import OFF, Launch
+from stretto.launch.hosts.run import is_called
 
 _RUN_NAME: Final = re.compile(r"\d{8}-\d{6}-[\w.-]+")
 _PROTOCOLS_OF_PACKAGE: Final = {
@@ -47,6 +49,12 @@ def list_requirements(launch: Launch) -> list[str]:
     return [package for package, protocols in _PROTOCOLS_OF_PACKAGE.items() if not used.isdisjoint(protocols)]
 
 
+def describe_needs(launch: Launch) -> str:
+    """Return what this machine must have to reach the buckets of a run."""
+    missing = [one for one in list_requirements(launch) if find_spec(re.split("[<=>]", one)[0]) is None]
+    return f"a package: {install_command(*missing)}" if missing else "access to it, with the credentials of its store"
+
+
 def list_runs(url: str) -> list[str]:
     """Return the names of the runs in a bucket, the newest first."""
     return sorted(filter(_RUN_NAME.fullmatch, open_file_system(url).list_folder("")), reverse=True)
@@ -71,12 +79,11 @@ def find_run(launch: Launch, part: str) -> tuple[str, Launch]:
     try:
         backups = list(read_backups(launch.bucket))
     except StrettoError as e:
-        raise UsageError(
-            f"--resume: {e}. To find the run, this machine needs the credentials, and the package for this kind of URL "
-            f"in {sys.executable}"
-        ) from None
+        raise UsageError(f"--resume: {e}. To find the run, this machine needs {describe_needs(launch)}") from None
     meant = [
-        one for one in backups if (part in one.run if part else one.command == hash_command(launch.command, one.run))
+        one
+        for one in backups
+        if (is_called(part, one.run, one.resumes) if part else one.command == hash_command(launch.command, one.run))
     ]
     continued = {name for one in meant for name in one.resumes}
     meant = [one for one in meant if one.run not in continued]

@@ -131,7 +131,7 @@ class BackupKeeper:
                 f"a loss without warning would cost the work of about {work}{later}, if the link keeps up. A backup "
                 f"takes {megabytes(size)}, and --backup-limit allows {self._limit:g} GB an hour"
             )
-            self._say(text if least > MAX_AGE or self._is_on_host else Detail(text))
+            self._say(text if least > MAX_AGE else Detail(text))
 
     def _check_grace(self, copy_seconds: float) -> None:
         if self._estimate_save is not None and (seconds := self._estimate_save() + copy_seconds) > GRACE_SECONDS:

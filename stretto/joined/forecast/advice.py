@@ -27,7 +27,7 @@ _MOST_WITH_FEWER_UPDATES: Final = 4
 _LARGER_STEPS: Final = (2, 4, 8, 16)
 _MODELS: Final = {
     "same": "with the script's own model",
-    "rounded": "with the script's own steps and rounded gradients",
+    "rounded": "with the script's own steps and quantized gradients",
     "may differ": "but slices may change the model",
     "differs": "but they would train another model, which may be worse",
 }
@@ -59,7 +59,7 @@ def recommend(profile: ScriptProfile, rows: Sequence[RunEstimate], link: Assumed
     if not profile.step_seconds:
         return Recommendation("No step was timed, since the first one ends an epoch. Plan with more data, or run:")
     if profile.steps_left and profile.seconds < 2 * _LEAST_SAVING:
-        return Recommendation("Stay on one machine, since the training is too short to make up for starting others:")
+        return Recommendation("Stay on one machine, since the run is too short to make up for starting others:")
     if best := _find_best([row for row in rows if row.model != "differs"]):
         return Recommendation(_describe(profile, best), best.machines)
     if named := _name_all_reduce(profile, rows, link):
@@ -124,7 +124,7 @@ def _name_all_reduce(profile: ScriptProfile, rows: Sequence[RunEstimate], link: 
 
 
 def _describe(profile: ScriptProfile, row: RunEstimate) -> str:
-    length = "" if profile.steps_left else "In a training of several minutes or more, "
+    length = "" if profile.steps_left else "In a run of several minutes or more, "
     if length and row.turns_after:
         length = f"After step {row.turns_after:,}, "
     return f"{length}{row.machines} machines would be {_describe_speedup(row)}, {_MODELS[row.model or 'differs']}:"

@@ -86,7 +86,7 @@ def _warn_of_local_steps(profile: ScriptProfile, rows: Sequence[RunEstimate]) ->
         has_only_turns = profile.timed_division.has_only_turns and profile.is_default
         options = f"{'--divide turns ' * has_only_turns}--strategy allreduce"
         remedy = f" {options} avoids them." if can_share and profile.gradients else ""
-        yield f"With local steps, a training may end worse, above all a short one at a tuned rate.{remedy}"
+        yield f"With local steps, a run may end worse, above all a short one at a tuned rate.{remedy}"
 
 
 def _explain_errors(profile: ScriptProfile, rows: Sequence[RunEstimate]) -> Iterator[str]:

@@ -9,7 +9,6 @@ import dataclasses
 import os
 import signal
 import socket
-import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -21,6 +20,7 @@ from msgspec.structs import replace
 from stretto.core.redaction import redact
 from stretto.errors import StrettoError, UsageError
 from stretto.joined.backup import presence
+from stretto.joined.backup.buckets import describe_needs
 from stretto.joined.backup.reporting import AT_HOME, find_at_home
 from stretto.joined.backup.store import BackupStore, hash_command
 from stretto.joined.backup.upkeep import has_finished
@@ -32,7 +32,7 @@ from stretto.joined.result.calls import Hosts
 from stretto.joined.result.remote import AskWorth
 from stretto.joined.saved.header import Worth, read_header
 from stretto.launch.hosts.folders import place_of
-from stretto.launch.hosts.run import Outcome, Run
+from stretto.launch.hosts.run import Outcome, Run, display_name_of
 from stretto.launch.hosts.run_folder import RunFolder, known_runs
 from stretto.launch.hosts.script_files import changed_files
 
@@ -51,6 +51,10 @@ class Former:
     is_stopped: bool
     is_finished: bool
     known: Run | None = None
+
+    @property
+    def display_name(self) -> str:
+        return display_name_of(self.name, self.launch.resumes)
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -82,7 +86,8 @@ def check_not_running(name: str, launch: Launch) -> None:
     """Refuse a ``--resume`` of a run that another job trains."""
     known = next((run for run in known_runs() if run.name == name), None)
     if _Search(launch, None).is_alive(name, known):
-        raise UsageError(f"--resume: another job is training {name}; stop it first, or leave the option out")
+        shown = name if known is None else known.display_name
+        raise UsageError(f"--resume: another job is training {shown}; stop it first, or leave the option out")
 
 
 def claim(run: Run) -> bool:
@@ -103,7 +108,7 @@ def claim(run: Run) -> bool:
     return True
 
 
-def close(former: Former, reason: str) -> None:
+def close(former: Former, reason: str = "a later start continues it") -> None:
     """Record the end of an interrupted run, so that other commands no longer take it for a running one."""
     if (run := former.known) is not None and run.outcome is None:
         outcome = Outcome(kind="stopped", exit_code=128 + signal.SIGTERM, wall=time.time(), reason=reason)
@@ -132,8 +137,11 @@ class _Search:
         if not found:
             return None
         former, save = max(found, key=lambda one: (self._is_from_here(one[0].known), one[1]))
-        say(f"this command was interrupted, and {save}. To start anew instead, press Ctrl-C and repeat it")
-        if others := [one.run for other, one in found if other is not former]:
+        say(
+            f"{former.display_name} was interrupted, and continues: {save}. To start anew instead, press Ctrl-C and "
+            "repeat the command"
+        )
+        if others := [other.display_name for other, _ in found if other is not former]:
             say(f"also interrupted, and left for another job or for --resume-from: {', '.join(others)}")
         return former
 
@@ -150,7 +158,7 @@ class _Search:
         if self.problem and self._launch.is_invited:
             raise UsageError(
                 f"--backup: {self.problem}. Nothing was started, since that bucket may have a run to continue. This "
-                f"machine needs the credentials, and the package for this kind of URL in {sys.executable}"
+                f"machine needs {describe_needs(self._launch)}"
             )
         if self._remarks:
             say(self._remarks[0])
@@ -160,10 +168,12 @@ class _Search:
     def _examine(self, former: Former) -> _Save | None:
         """Return the work of a run that may be continued unasked."""
         if former.is_finished:
-            self._remarks.append(f"{former.name} has finished this command, so a new run begins")
+            self._remarks.append(f"{former.display_name} has finished this command, so a new run begins")
             return None
         if not former.is_stopped and self._lives[former.name]:
-            self._remarks.insert(0, f"another job is training {former.name} with this command, so a new run begins")
+            self._remarks.insert(
+                0, f"another job is training {former.display_name} with this command, so a new run begins"
+            )
             return None
         save = max(self._find_saves(former), default=None)
         changed = ", ".join(sorted({*self._find_changes(former.files), *changed_files(save.used if save else {})}))
@@ -172,11 +182,11 @@ class _Search:
         if save:
             fate = "was stopped" if former.is_stopped else f"was interrupted before a change of {changed}"
             self._remarks.append(
-                f"{former.name} {fate}, and {save}. A new run begins. To continue that one instead, press Ctrl-C and "
-                f"add --resume-from {save.run}"
+                f"{former.display_name} {fate}, and {save}. A new run begins. To continue that one instead, press "
+                f"Ctrl-C and add --resume-from {former.display_name}"
             )
         elif not former.is_stopped:
-            self._remarks.append(f"{former.name} has left no saved step of this command, so a new run begins")
+            self._remarks.append(f"{former.display_name} has left no saved step of this command, so a new run begins")
         if self._launch.is_invited and not (former.is_stopped or self.problem):
             close(former, "it was interrupted")
         return None
@@ -236,7 +246,7 @@ class _Search:
             return True
         if self.problem or not self._launch.bucket or (known is not None and known.outcome is not None):
             return False
-        notice = f"waiting up to {presence.SILENT_SECONDS:g} s to see whether another job still trains {name}"
+        notice = f"waiting up to {presence.SILENT_SECONDS:g} s to see whether another job still trains this run"
         try:
             return presence.is_alive(self._launch.bucket, name, lambda: say(notice))
         except StrettoError as e:
@@ -293,7 +303,7 @@ def _outlasts_wait(folder: RunFolder) -> bool:
     """Return whether a run trains here. Wait for one that is ending."""
     deadline = time.monotonic() + _ENDING_SECONDS
     if folder.is_running and folder.read_note("exit"):
-        say(f"waiting for {folder.name} to save its work")
+        say("waiting for the previous job to save its work")
         while folder.is_running and time.monotonic() < deadline:
             time.sleep(0.1)
     return folder.is_running

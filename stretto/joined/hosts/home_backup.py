@@ -68,14 +68,14 @@ class _BackupFetcher:
     def finish(self) -> None:
         """Fetch what the hosts have saved at a stop or a preemption notice, unless the run has a result."""
         run = self._place.load() or self._hosts.run
-        if run.outcome is not None and run.outcome.kind == "finished":
+        if run.outcome is not None and (run.outcome.kind == "finished" or run.outcome.is_before_training):
             return
         if not run.ends_at_once:
             self._ending.set()
             self._wait()
         step, text = describe_safety(run.name, self._launch)
         if step is not None:
-            self._say(f"{text}. With --resume, stretto join continues it on any hosts")
+            self._say(f"{text}, and works on any hosts")
 
     def _wait(self) -> None:
         with collect_signals(signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT) as received:

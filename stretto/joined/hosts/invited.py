@@ -21,6 +21,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from stretto.core.command_secrets import line_to_paste
+from stretto.core.user_messages import Detail
 from stretto.errors import NetworkError, Refused, ScriptFailed, UsageError
 from stretto.joined.backup.presence import Presence
 from stretto.joined.backup.reporting import describe_plan
@@ -134,20 +135,19 @@ def take_part(request: Request, display: Display) -> int:
         with ExitStack() as claims:
             former = _claim_former_place(request, claims)
             if former is not None and former.folder.is_running and not former.folder.read_note("exit"):
-                say(f"{former.run.name} is running on this machine already; this is its output")
+                say(f"{former.run.display_name} is running on this machine already; this is its output")
                 return _follow(former.folder, -RECENT_BYTES, display)
             if former is not None and _has_finished_unseen(request, former):
                 code = _follow(former.folder, -RECENT_BYTES, display)
-                say(
-                    f"nothing was trained now, since {former.run.name} had finished. To train again, repeat the command"
-                )
+                name = former.run.display_name
+                say(f"nothing was trained now, since {name} had finished. To train again, repeat the command")
                 return code
             if former is not None and _is_done(request, former.run):
-                say(f"{former.run.name} has finished this command. To train again, make a new invitation")
+                say(f"{former.run.display_name} has finished this command. To train again, make a new invitation")
                 return 0
             place = _choose_alone(request, former, claims) if request.is_alone else _choose_place(request, former)
             try:
-                return _run(place, claims, display, invites=request.invitation is None)
+                return _run(place, claims, display, request)
             except ScriptFailed:
                 if _has_place(place.folder.load() or place.run, place) and not place.folder.read_note("successor"):
                     raise
@@ -160,7 +160,9 @@ def attach(run: Run, display: Display) -> int:
     for index, folder in host_folders(run.name).items():
         if run.hosts[index].machine == socket.gethostname() and (run.outcome is not None or folder.is_running):
             return _follow(folder, -RECENT_BYTES, display)
-    raise UsageError(f"{run.name} is not running on this machine; repeat its stretto join command with --resume")
+    raise UsageError(
+        f"{run.display_name} is not running on this machine; repeat its stretto join command with --resume"
+    )
 
 
 def _follow(folder: RunFolder, offset: int, display: Display) -> int:
@@ -213,7 +215,7 @@ def _claim_former_place(request: Request, claims: ExitStack) -> _Place | None:
 
 def _former_places(request: Request) -> Iterator[_Place]:
     for run in known_runs():
-        folders = host_folders(run.name) if run.is_invited and request.run_name in run.name else {}
+        folders = host_folders(run.name) if run.is_invited and run.is_called(request.run_name) else {}
         for index, folder in sorted(folders.items(), reverse=True):
             if (own := folder.load()) is None or not _is_meant(place := _Place(own, index), request):
                 continue
@@ -247,7 +249,7 @@ def _choose_alone(request: Request, former: _Place | None, claims: ExitStack) ->
             return _begin(request, request.launch)
         if (successor := _succeed(request, found, claims)) is not None:
             return successor
-        say(f"another job wants {found.name} too, so this one looks again")
+        say(f"another job wants {found.display_name} too, so this one looks again")
         time.sleep(random.uniform(0.5, 3))
     raise UsageError("another job holds the interrupted run of this command; end that job, and repeat the command")
 
@@ -262,7 +264,7 @@ def _succeed(request: Request, former: alone.Former, claims: ExitStack) -> _Plac
     run = replace(run, files=former.files)
     if not alone.claim(run):
         return None
-    alone.close(former, f"{run.name} continues it")
+    alone.close(former)
     return _Place(run, 0)
 
 
@@ -373,8 +375,10 @@ def _enter(request: Request, former: _Place | None, address: str, answer: Admiss
     run = answer.run
     index = request.index
     route = {answer.sender: address}
-    if not any(request.run_name in name for name in (run.name, *run.job.resumes)):
-        raise UsageError(f"--resume-from: the machines of this invitation train {run.name}; stop that run first")
+    if not run.is_called(request.run_name):
+        raise UsageError(
+            f"--resume-from: the machines of this invitation train {run.display_name}; stop that run first"
+        )
     if request.chooses_options:
         check_options(run, request.launch)
     if request.launch.output and not launch_of(run).output:
@@ -393,9 +397,9 @@ def _enter(request: Request, former: _Place | None, address: str, answer: Admiss
         raise UsageError(answer.refusal)
     is_home = former is not None and former.run.name == run.name and launch_of(former.run).is_home
     run = _with_own_job(answer.run, request, is_home=is_home or request.index == 0)
-    say(f"this machine has joined {run.name}")
+    say(f"this machine has joined {run.display_name}")
     if former is not None and former.folder.has_saved_state and former.run.name not in (run.name, *run.job.resumes):
-        say(f"that run does not continue {former.run.name}, whose weights stretto weights can still write here")
+        say(f"that run does not continue {former.run.display_name}, whose weights stretto weights can still write here")
     return _Place(replace(run, files=checksums_of_command(run.job.command), routes=route), index)
 
 
@@ -410,7 +414,8 @@ def _return_to(request: Request, former: _Place) -> _Place:
     revision = before.revision[0], before.revision[1] + 1
     host = replace(now, name=before.name, identity=before.identity, is_hub=before.is_hub, revision=revision)
     hint = "" if request.invitation or request.resumes else ". To start anew, press Ctrl-C and repeat the command"
-    say(f"this machine returns to {former.run.name}{hint}")
+    name = former.run.display_name
+    say(f"this machine returns to {name}{hint}" if former.run.size > 1 else f"{name} continues on this machine{hint}")
     mention_other_command(former.run, request.launch.command)
     run = _with_own_job(former.run.with_host(former.index, host), request, is_home=launch.is_home)
     _check_output(launch_of(run), former.index, (run.name, *launch.resumes))
@@ -454,7 +459,7 @@ def _free_port(wanted: int | None) -> int:
     raise UsageError(f"port {wanted} is in use; stretto status shows whether a run has it. Choose another with --port")
 
 
-def _run(place: _Place, claims: ExitStack, display: Display, *, invites: bool) -> int:
+def _run(place: _Place, claims: ExitStack, display: Display, request: Request) -> int:
     run = place.run
     folder = place.folder
     remove_old_runs(but=(run.name, *run.job.resumes))
@@ -468,18 +473,21 @@ def _run(place: _Place, claims: ExitStack, display: Display, *, invites: bool) -
         folder.save(run)
         claims.callback(folder.start_supervisor(lock).poll)
     plan = describe_plan(launch_of(run), is_attached=True)
+    verb = "continues" if run.has_begun or run.job.resumes else "begins"
     if place.index == 0 and launch_of(run).machines == 1:
         # The machine process takes a while to start. It is the one that warns of a failing bucket.
         claims.callback(Presence(launch_of(run), folder, alone.LAUNCHER, lambda _: None).close)
-        say(f"{run.name} {'trains' if run.has_begun or run.job.resumes else 'begins'} on this machine; {plan}")
-    elif place.index == 0 and not invites:  # (the user has the secret, and a scheduler may keep this output)
-        say(f"{plan}. This is the first machine of {run.name}; stretto invite prints the line for the others")
+        line = f"{run.display_name} {verb} on this machine; {plan}"
+        is_told = run.has_begun or (run.job.resumes and not request.resumes)  # (by the search for a run to continue)
+        display.say(Detail(line) if is_told else line)
+    elif place.index == 0 and request.invitation:  # (the user has the secret, and a scheduler may keep this output)
+        say(f"{plan}. This is the first machine of {run.display_name}; stretto invite prints the line for the others")
     elif place.index == 0:
         others = "the other machine" if run.size == 2 else f"each of the other {run.size - 1} machines"
         use = (
             "Other machines return or join with this secret line"
             if run.has_begun
-            else f"The training begins when this secret line runs on {others}"
+            else f"{run.display_name} {verb} when this secret line runs on {others}"
         )
         say(f"{plan}. {use}:")
         print_line(f"\n    {invitation_line(run)}\n", False)

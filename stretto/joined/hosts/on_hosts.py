@@ -40,7 +40,7 @@ def find_former_run(
     def is_meant(run: Run) -> bool:
         own = [place_of(host) for host in run.hosts]
         if resumes:
-            return name in run.name and (not set(own).isdisjoint(places) or _can_move(run, launch, name))
+            return run.is_called(name) and (not set(own).isdisjoint(places) or _can_move(run, launch, name))
         return own[: len(places)] == places and is_same_training(launch_of(run), launch)
 
     runs = [run for run in known_runs() if run.job.command and not run.is_invited and is_meant(run)]
@@ -133,7 +133,7 @@ def finish_others(hosts: Sequence[Host], command: str | None, but: Container[str
             continue
         run = known if known.outcome is not None else _ask_hosts(known, command)
         if run is not None and run.outcome is not None and collecting.is_open(run):
-            say(f"the earlier run {run.name} {describe_outcome(run)}")
+            say(f"the earlier run {run.display_name} {describe_outcome(run)}")
             try:
                 collecting.collect(run, command)
             except (DataError, UsageError) as e:

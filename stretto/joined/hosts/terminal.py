@@ -9,8 +9,10 @@ from typing import Final
 
 from stretto.core.signals import FOR_SCRIPTS
 from stretto.errors import ScriptFailed
+from stretto.joined.hosts.on_hosts import is_unfinished
+from stretto.joined.launcher import SAVE_NOTICE, describe_stop
 from stretto.launch.display import Display
-from stretto.launch.hosts.launcher import PREEMPTION_NOTICE, collect_signals, describe_outcome, forget_closed_terminal
+from stretto.launch.hosts.launcher import collect_signals, describe_outcome, forget_closed_terminal
 from stretto.launch.hosts.run_folder import Line, RunFolder
 
 _POLL_SECONDS: Final = 0.1
@@ -58,20 +60,23 @@ class Terminal:
             self._signal = number
             self._folder.write_note("exit", str(128 + number))
             run = self._folder.load()
-            is_preempted = number == signal.SIGTERM and run is not None and run.size == 1
-            self._show(f"stretto: {PREEMPTION_NOTICE if is_preempted else _STOP_NOTICE}")
+            self._show(f"stretto: {SAVE_NOTICE if run is not None and run.size == 1 else _STOP_NOTICE}")
         self._folder.signal_supervisor(number)
 
     def _exit_code(self) -> int:
+        run = self._folder.load()
+        if self._signal is not None and run is not None and run.size == 1 and is_unfinished(run):
+            folders = (RunFolder(name, 0) for name in (run.name, *run.job.resumes))
+            saved = next((folder.saved_state for folder in folders if folder.has_saved_state), None)
+            self._show(f"stretto: {describe_stop(saved, needs_resume=self._signal == signal.SIGINT)}")
         if self._signal is not None:
             return 128 + self._signal
         if code := self._folder.read_note("exit"):
             return int(code)
-        run = self._folder.load()
         if run is None or run.outcome is None:
             raise ScriptFailed("Stretto has ended on this machine before the run; the same command returns to the run")
         if run.outcome.kind != "finished":
-            self._show(f"stretto: {run.name} {describe_outcome(run)}")
+            self._show(f"stretto: {run.display_name} {describe_outcome(run)}")
         return run.outcome.exit_code
 
     def _show_new_lines(self) -> None:

@@ -22,7 +22,7 @@ from stretto.joined.hosts.on_hosts import is_unfinished
 from stretto.joined.launch import Launch
 from stretto.joined.launcher import is_same_training, launch_of, say
 from stretto.joined.saved.header import read_header
-from stretto.launch.hosts.run import Run
+from stretto.launch.hosts.run import Run, display_name_of
 from stretto.launch.hosts.run_folder import RunFolder, host_folders, known_runs
 
 _ANSWER_SECONDS: Final = 10.0
@@ -44,6 +44,10 @@ class _Work:
     where: str
     is_backup: bool = True
 
+    @property
+    def name(self) -> str:
+        return display_name_of(self.run, self.launch.resumes)
+
     def __str__(self) -> str:
         kind = "backup" if self.is_backup else "saved state"
         if self.step is None:
@@ -57,7 +61,7 @@ def mention_before_new_run(launch: Launch) -> tuple[str, ...]:
     found = [work for work in search.find_unfinished() if work.is_backup or work.step is not None]
     if found:
         say(
-            f"{found[0].run} has not finished this command, and {found[0]}. A new run begins. To continue that one "
+            f"{found[0].name} has not finished this command, and {found[0]}. A new run begins. To continue that one "
             f"instead, press Ctrl-C and add {_spell_options(found[0], launch)}"
         )
     if found[1:]:
@@ -81,9 +85,9 @@ def check_resumed(last: Run, launch: Launch) -> None:
     own = search.find_work(last)
     for other in (work for work in others if _may_be_ahead(work, own)):
         raise UsageError(
-            f"--resume: the last run, {last.name}, {own or 'has no backup'}, but {other.run} {other}. To "
+            f"--resume: the last run, {last.display_name}, {own or 'has no backup'}, but {other.name} {other}. To "
             f"continue that one, add {_spell_options(other, launch)}. For the last run, add --resume-from "
-            f"{last.name}"
+            f"{last.display_name}"
         )
     say(
         f"--resume takes the last run. To continue another one, press Ctrl-C and name it with --resume-from: "
@@ -100,7 +104,7 @@ def check_none_left(launch: Launch) -> None:
     for work in _Search(launch).find_unfinished():
         if work.is_backup:
             raise UsageError(
-                f"--resume has found no run to continue, but {work.run} {work}. To continue that one, add "
+                f"--resume has found no run to continue, but {work.name} {work}. To continue that one, add "
                 f"{_spell_options(work, launch)}"
             )
 
@@ -118,7 +122,7 @@ def describe_resuming(run: Run) -> str:
         return f"there is no backup {AT_HOME} so far. Without one, the run can continue only on one of its hosts"
     return (
         "if the hosts are gone for good, repeat the stretto join command with new --hosts and with --resume-from "
-        f"{run.name}. It continues from {source}"
+        f"{run.display_name}. It continues from {source}"
     )
 
 
@@ -139,14 +143,14 @@ def _rank(work: _Work | None) -> int:
 
 
 def _list_some(works: Sequence[_Work], limit: int = 3) -> str:
-    listed = "; ".join(f"{work.run} {work}" for work in works[:limit])
+    listed = "; ".join(f"{work.name} {work}" for work in works[:limit])
     return f"{listed}; and {len(works) - limit} more" if works[limit:] else listed
 
 
 def _spell_options(work: _Work, launch: Launch) -> str:
     if work.launch.bucket in ("", launch.bucket):
-        return f"--resume-from {work.run}"
-    return f"--resume-from {work.run} {_spell_bucket(work.launch)}"
+        return f"--resume-from {work.name}"
+    return f"--resume-from {work.name} {_spell_bucket(work.launch)}"
 
 
 def _spell_bucket(launch: Launch) -> str:

@@ -119,13 +119,16 @@ def main(launch: Launch) -> int:
     if launch.threads is None:
         torch.set_num_threads(max(1, usable_cores() // 2))  # (the script trains during an exchange)
     failure_elsewhere = None
+    folder = RunFolder(name, connection.label) if (name := os.environ.get(RUN_VARIABLE)) else None
     try:
         gpu = None if launch.exchange_gpu is None else _open_gpu(launch.exchange_gpu)
         stop.rounds, stop.disk = make_machine(connection, launch, gpu)
-        if name := os.environ.get(RUN_VARIABLE):
-            pass_on_warnings(RunFolder(name, connection.label), lambda: stop.disk.script if stop.disk else None)
+        if folder is not None:
+            pass_on_warnings(folder, lambda: stop.disk.script if stop.disk else None)
         code = stop.rounds.run()
     except StrettoError as e:
+        if isinstance(e, CommandFailed) and folder is not None and not (launch.resumes or folder.has_saved_state):
+            folder.write_note("untrained", "yes")
         if isinstance(e, CommandFailed) and e.label != connection.label and not launch.is_invited:
             failure_elsewhere = e
         elif isinstance(e, (TurnedAway, DataError)):  # (these concern this machine, or its disk)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import sys
 import threading
 import time
 from collections import deque
@@ -15,8 +14,9 @@ from typing import IO, Final, NamedTuple
 
 from stretto.core.logging import logger
 from stretto.core.redaction import redact
-from stretto.core.user_messages import CommonWarning, report
+from stretto.core.user_messages import CommonWarning, Detail, report
 from stretto.errors import DataError, StrettoError, UsageError
+from stretto.joined.backup.buckets import describe_needs
 from stretto.joined.backup.keeper import BackupKeeper, describe_backup
 from stretto.joined.backup.outgoing import Outgoing
 from stretto.joined.backup.presence import Presence
@@ -60,9 +60,7 @@ class FoundBackup(NamedTuple):
                 output_folder.write_file(state, progress.count(self.store.read(self.backup.state)))
         except OSError as e:
             raise DataError(f"this machine cannot restore the backup ({e}); correct that, and resume again") from e
-        logger.info(
-            f"the backup of {self.backup.run} is restored, with the work up to step {self.backup.global_step:,}"
-        )
+        report(Detail(f"the backup is restored, with the work up to step {self.backup.global_step:,}"))
         for gap in self.backup.gaps:
             logger.warning(f"that backup is partial: {gap}")
 
@@ -162,10 +160,7 @@ class MachineBackup:
             found += self._search_buckets()
         except StrettoError as e:
             if is_needed:
-                raise UsageError(
-                    f"--backup: {e}. Each machine needs the credentials, and the package for this kind of URL in "
-                    f"{sys.executable}"
-                ) from None
+                raise UsageError(f"--backup: {e}. This machine needs {describe_needs(self._launch)}") from None
             text = f"the run continues from what its machines have saved, without a look at the backup: {e}"
             report(CommonWarning(text))
         return max(found, key=lambda one: one.backup.worth, default=None)

@@ -50,7 +50,7 @@ from stretto.joined.result.places import folder_of
 from stretto.joined.saved.header import NOTHING, Header
 from stretto.joined.saved.run import SavedRun, read_run, write_run
 from stretto.launch.hosts.launcher import new_name
-from stretto.launch.hosts.run import Job
+from stretto.launch.hosts.run import Job, display_name_of
 from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder, host_folders, remove_old_weights
 
 _KEEP_SECONDS: Final = 600.0
@@ -554,6 +554,13 @@ class ThisDisk(Disk):
         self._resume_source = None
         return self._result.is_ready(machine, source, self._model.config)
 
+    def locate_files(self, final: Status) -> str:
+        if self._folder is not None and not self._launch.is_invited:
+            return ""  # The launcher fetches them, and says where they are.
+        folder = Path(final.folder, folder_of(self._launch, final.machine or 0) if self._launch.output else "")
+        is_here = self._folder is None or final.label == self._group.label
+        return f"Its files are in {folder}" + ("" if is_here else f" on machine {final.name}")
+
     def deliver(self, holders: Sequence[Status], machine: int | None, state: RunState) -> bool:
         is_spare = state.use.trainer not in (None, machine)
         self._host.continuation.remove_journal()
@@ -600,7 +607,7 @@ class ThisDisk(Disk):
         try:
             folder.create()
             write_run(folder.final_weights, saved.without_momentum())
-            self._kept_as = folder.name
+            self._kept_as = display_name_of(folder.name, self._launch.resumes if folder is self._folder else ())
         except OSError as e:
             logger.warning(f"this machine cannot keep the final weights in {folder.path} ({e.strerror})")
 

@@ -31,7 +31,7 @@ from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.shares import Speed
 from stretto.joined.protocol.status import State, Status
-from stretto.launch.hosts.run_folder import RUN_VARIABLE, SCRIPT_FOLDER, RunFolder
+from stretto.launch.hosts.run_folder import HOST_VARIABLE, RUN_VARIABLE, SCRIPT_FOLDER, RunFolder
 from stretto.launch.roles import Role, RoleFile
 from stretto.monitoring.overview import Overview
 
@@ -55,7 +55,7 @@ class ThisHost:
         self._memory = memory
         self._speeds = Speeds(launch, label, machines)
         self._sharing_memory = 1 if launch.gpus is None else machines
-        self.name = socket.gethostname() if launch.gpus is None else ""
+        self.name = os.environ.get(HOST_VARIABLE, socket.gethostname()) if launch.gpus is None else ""
         self.mark = ""
         self.script: RunningScript | None = None
         run = os.environ.get(RUN_VARIABLE)
@@ -85,11 +85,11 @@ class ThisHost:
     def show(self, overview: Overview) -> None:
         self._events.write("training", {"overview": overview})
 
-    def show_output(self, is_shown: bool) -> None:
+    def show_output(self, is_shown: bool, machine: int | None) -> None:
         """Tell the supervisor whether a terminal for all machines shows the output of this one, and so its files."""
         if self.script is not None:
             self.script.set_leading(is_shown)
-        self._set_role(replace(self._role, is_shown=is_shown))
+        self._set_role(replace(self._role, is_shown=is_shown, machine=machine))
 
     def on_script(self, state: State) -> None:
         if state == "failed" != self._state:

@@ -74,7 +74,7 @@ def find_lack_of_memory(slots: Collection[Slot], free: int, machines: int, *, ha
     who = f"the {machines} machines of --local need" if machines > 1 else "this machine needs"
     return (
         f"{who} about {needed / 1e6:,.0f} MB of CPU memory to exchange {weights:,} weights, but only {free / 1e6:,.0f} "
-        "MB are free, so the system may kill the training; give the machine or its container more memory, or train "
+        "MB are free, so the system may kill the run; give the machine or its container more memory, or train "
         "fewer weights, as with LoRA"
     )
 

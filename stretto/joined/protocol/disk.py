@@ -118,6 +118,10 @@ class Disk:
         """Return whether the command for this shard may start. It may need the files of the leader first."""
         return True
 
+    def locate_files(self, final: Status) -> str:
+        """Return the sentence that says where the result is; empty if a later line does."""
+        return ""
+
     def deliver(self, holders: Sequence[Status], machine: int | None, state: RunState) -> bool:
         """Bring the files of the final model to the user. All machines call it, each with its own shard.
 

@@ -43,7 +43,7 @@ from stretto.joined.protocol.reporting.history import History
 from stretto.joined.protocol.reporting.notices import Notices
 from stretto.joined.protocol.reporting.outcome import describe_tally, is_complete, warn_of_harm
 from stretto.joined.protocol.reporting.progress import Progress
-from stretto.joined.protocol.reporting.summary import describe_end, find_holders
+from stretto.joined.protocol.reporting.summary import describe_end, describe_result, find_holders
 from stretto.joined.protocol.reporting.sync_modes import find_deviation, summarize_model
 from stretto.joined.protocol.rounds import Rounds
 from stretto.joined.protocol.run_state import RunState
@@ -77,7 +77,7 @@ class Machine:
         self._group = group
         self._weights = weights
         self._notices = Notices(self._say)
-        self._progress = Progress(host.now, host.show)
+        self._progress = Progress(host.now, host.show, self._say)
         self._start = Start(host, group, weights, self._say)
         self._rounds = Rounds(host, group, weights, self._notices)
         self._link = LinkMonitor(host, group, gradients, lambda: weights.config)
@@ -140,7 +140,7 @@ class Machine:
         self._disk.settle_saved(loads=loads)
         if loads:
             self._host.remove_mark()
-            self._notices.on_resume(saved.state.global_step)
+            self._notices.on_resume(saved.state.global_step, is_alone=saved.state.use.trainer is not None)
             self.state = self._disk.advance(lambda: saved.state)
 
     def run(self) -> int | None:
@@ -174,10 +174,10 @@ class Machine:
     def _say(self, message: UserMessage | str) -> None:
         """Say what concerns the whole run. Where the user sees the output of all machines, the oldest one speaks."""
         if self._host.speaks_for_all or self._group.labels[0] == self._group.label:
-            self._host.say(message)
+            self._host.say(Detail(str(message)) if self.is_stopping else message)  # (a stop is no loss of machines)
 
     def _join(self) -> None:
-        self._host.show_output(False)
+        self._host.show_output(False, self._share)
         self._notices.on_cut_off(self._group.label)
         self._settle_saved(loads=False)
         if self._sync_points is not None:
@@ -270,7 +270,7 @@ class Machine:
             if (saved := self._disk.find_last_copy()) is not None:
                 self._begin_again(saved, use)
             elif use.trainer is not None:
-                self._say("no machine has a copy of the run yet, so the training begins again")
+                self._say("no machine has a copy of the run yet, so it begins again")
                 self._disk.forget_training("")
                 self._discard_training()
                 self.state = apply(self.state, events.TrainingDiscarded(), events.TrainerChosen(use.trainer))
@@ -284,7 +284,7 @@ class Machine:
 
     def _begin_reports_anew(self) -> None:
         self._notices = Notices(self._say)
-        self._progress = Progress(self._host.now, self._host.show)
+        self._progress = Progress(self._host.now, self._host.show, self._say)
         self._rounds = Rounds(self._host, self._group, self._weights, self._notices)
 
     # The statuses
@@ -387,7 +387,8 @@ class Machine:
         assigned = shares.assign_machines(statuses, config.machines)
         machine = self._share = assigned.get(self._group.label)
         statuses = [_with_share(status, assigned.get(status.label), self.state.use) for status in statuses]
-        self._host.show_output(leadership.find_shown(statuses, self.state, config).label == self._group.label)
+        is_shown = leadership.find_shown(statuses, self.state, config).label == self._group.label
+        self._host.show_output(is_shown, machine)
         if script is not None and script.machine != machine:
             self._host.warn(f"another machine has taken the place of machine {script.machine} while it was away")
             self._close_script()
@@ -555,7 +556,7 @@ class Machine:
             self._say(line)
         own = next(status for status in statuses if status.label == self._group.label)
         if own.state in RUNNING:
-            self._host.say(f"the command of machine {own.machine} is ended, because the training is over")
+            self._host.say(Detail(f"the command of machine {own.name} is ended, because the run is over"))
         if final is not None:
             return self._deliver(statuses, own, final)
         if own.state in RUNNING or attendance.has_ended_early(own, self.state):
@@ -569,19 +570,22 @@ class Machine:
         state = attendance.compare_ends(statuses, self.state)
         tally = division_of(config).tally(statuses, state)
         account = describe_tally(tally, final, state, config)
-        first, *others = describe_end(statuses, state, config)
-        texts = [*map(str, (account, first, *others))]
+        remarks = describe_end(statuses, state, config)
+        texts = [*map(str, (account, *remarks))]
         if final is None:
             self._progress.fail(texts)
             return texts
         included = apply(state, events.LedgerUpdated((final.state_of_script or state).data))
         harm = warn_of_harm(tally, state, config)
         speedup = self._progress.finish(statuses, included, config, texts, harm)
-        if is_complete(tally, state) and not self._notices.is_news(find_deviation(state)):
-            opening: list[Detail | str] = [Detail(account), f"{first}{speedup}. {summarize_model(state, config)}"]
-        else:
-            opening = [account, f"{first}{speedup}"]
-        return [*opening, *others, *filter(None, [harm or self._progress.advice_for_speed])]
+        has_all_data = is_complete(tally, state)
+        is_news = self._notices.is_news(find_deviation(state))
+        verdict = summarize_model(state, config, has_all_data=has_all_data, explains=is_news and has_all_data)
+        advice = self._progress.advice_for_speed
+        lines = [Detail(account) if has_all_data else account, *remarks]
+        if harm or advice:
+            lines.append(harm or Detail(advice))
+        return [*lines, describe_result(final, speedup, verdict, self._disk.locate_files(final))]
 
     def _deliver(self, statuses: Sequence[Status], own: Status, final: Status) -> int:
         """Return the exit code. A failure of the script counts, unless the final model has all that it had trained."""

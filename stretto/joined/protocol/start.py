@@ -141,9 +141,9 @@ def _ratio(sizes: Sequence[int] | None) -> str:
 def ended_early(status: Status) -> StrettoError:
     """Return the error for a command that has ended before the first round."""
     if status.exit_code:
-        return CommandFailed(status.machine, status.exit_code, status.label)
+        return CommandFailed(status.name, status.exit_code, status.label)
     return UsageError(
-        f"the command of machine {status.machine} ended before its second optimizer step, so nothing was trained "
+        f"the command of machine {status.name} ended before its second optimizer step, so nothing was trained "
         "together. stretto join needs a torch.optim.Optimizer, in a Python that gets the command's PYTHONPATH: not in "
         "a container, and not with python -I, -E or -S"
     )
@@ -152,7 +152,7 @@ def ended_early(status: Status) -> StrettoError:
 class CommandFailed(StrettoError):
     """A command has failed before the training began. ``code`` is its exit code, and ``label`` its agent."""
 
-    def __init__(self, machine: int | None, code: int, label: int) -> None:
-        super().__init__(f"the command of machine {machine} ended with exit code {code} before the training began")
+    def __init__(self, machine: str, code: int, label: int) -> None:
+        super().__init__(f"the command of machine {machine} ended with exit code {code} before it had begun to train")
         self.code = code
         self.label = label

@@ -54,7 +54,7 @@ def collect(run: Run, command: str | None, destination: Path | None = None, *, i
     with _taking_turns(RunFolder(run.name, None)):
         ticket = load_ticket(run.name)
         if _is_home(ticket) and destination in (None, Path(ticket.destination)):
-            say(f"the result of {run.name} is in {ticket.destination}{_offer_release(run) * is_last}")
+            say(f"the result of {run.display_name} is in {ticket.destination}{_offer_release(run) * is_last}")
             return True
         collector = _Collector(Hosts(run, command), destination, is_last=is_last)
         has_model = collector.collect()
@@ -70,7 +70,7 @@ def _taking_turns(place: RunFolder) -> Iterator[None]:
     with ExitStack() as stack:
         with suppress(OSError):  # (a state folder that cannot be written must not keep the result away)
             if stack.enter_context(place.lock("fetch")) is None:
-                say(f"another terminal is fetching the result of {place.name}; waiting for it")
+                say("another terminal is fetching the result; waiting for it")
                 stack.enter_context(place.lock("fetch", waits=True))
         yield
 
@@ -84,15 +84,15 @@ def _is_home(ticket: Ticket) -> bool:
 def give_up(run: Run) -> None:
     """Close a run without its result."""
     RunFolder(run.name, None).is_open = False
-    say(f"this machine no longer waits for the result of {run.name}. Nothing was stopped or deleted")
+    say(f"this machine no longer waits for the result of {run.display_name}. Nothing was stopped or deleted")
 
 
 def mention_unfetched(run: Run) -> None:
     """Say how the user gets the ``--output`` of a run that has no result."""
-    if not (output := launch_of(run).output):
+    if not (output := launch_of(run).output) or (run.outcome is not None and run.outcome.is_before_training):
         return
     if run.outcome is None:
-        say(f"--output stays on the hosts. Once the run has finished, fetch it with: stretto attach {run.name}")
+        say(f"--output stays on the hosts. Once the run has finished, fetch it with: stretto attach {run.display_name}")
     else:
         say(
             f"--output was not fetched. If you need what is in {output}, copy it from the hosts before you release them"
@@ -105,8 +105,10 @@ def describe_whereabouts(run: Run) -> str:
     if run.is_invited or run.outcome is None or run.outcome.kind != "finished" or not ticket.destination:
         return ""
     if ticket.fetched is None:
-        return f"the result is not on this machine; before you release the hosts, run: stretto attach {run.name}"
-    remark = "" if ticket.is_whole else f", but it is not whole; see stretto attach {run.name}"
+        return (
+            f"the result is not on this machine; before you release the hosts, run: stretto attach {run.display_name}"
+        )
+    remark = "" if ticket.is_whole else f", but it is not whole; see stretto attach {run.display_name}"
     return f"the result was fetched to {ticket.destination}{remark}"
 
 
@@ -119,8 +121,8 @@ def mention_open_runs(run: Run) -> None:
     """Say if the user still needs the hosts of a run that was collected."""
     for other in _find_open_runs(run):
         say(
-            f"keep the hosts, since the result of {other.name} is not here. Run stretto attach {other.name}, with "
-            "--give-up if you do not need it"
+            f"keep the hosts, since the result of {other.display_name} is not here. Run stretto attach "
+            f"{other.display_name}, with --give-up if you do not need it"
         )
 
 
@@ -169,7 +171,7 @@ class _Collector:
 
     def _collect_output(self) -> None:
         destination = self._destination or self._choose_destination()
-        check_place(destination, f"name another one: stretto attach {self._run.name} --fetch-to DIR")
+        check_place(destination, f"name another one: stretto attach {self._run.display_name} --fetch-to DIR")
         for index in self._find_sources():
             try:
                 copy = self._hosts.fetch_folder(index, self._offers[index], destination)
@@ -189,7 +191,7 @@ class _Collector:
         for later in (run.name for run in known_runs() if run.name > self._run.name):
             if load_ticket(later).destination == str(path):
                 say(f"{path} belongs to {later} now, so this result gets a folder of its own")
-                return path.with_name(f"{path.name}-{self._run.name}")
+                return path.with_name(f"{path.name}-{self._run.display_name}")
         return path
 
     def _find_sources(self) -> list[int]:
@@ -244,7 +246,7 @@ class _Collector:
         return self._place.final_weights.exists()
 
     def _describe_weights(self) -> str:
-        command = f"stretto weights FILE {self._run.name}"
+        command = f"stretto weights FILE {self._run.display_name}"
         if self._place.final_weights.exists():
             return f"The final weights are on this machine; to keep them, run: {command}"
         if any(offer.weights for offer in self._offers.values()):
@@ -255,10 +257,10 @@ class _Collector:
         reasons = {i: self._describe_lack(i, one) for i, one in self._offers.items()} | self._problems
         again = ""
         if self._problems:
-            again = f"Keep the hosts, and try again: stretto attach {self._run.name}. "
+            again = f"Keep the hosts, and try again: stretto attach {self._run.display_name}. "
             again += "If a host is gone for good, add --give-up. "
         listed = ". ".join(reasons[index] for index in sorted(reasons))
-        return f"the result of {self._run.name} has not come. {listed}. {again}{self._describe_weights()}"
+        return f"the result of {self._run.display_name} has not come. {listed}. {again}{self._describe_weights()}"
 
     def _describe_lack(self, index: int, offer: Offer) -> str:
         name = self._run.hosts[index].name

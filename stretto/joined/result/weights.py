@@ -10,7 +10,7 @@ from stretto.joined.files.output_folder import write_file
 from stretto.joined.launcher import say
 from stretto.joined.result.calls import Hosts
 from stretto.joined.saved.run import SavedRun, read_run
-from stretto.launch.hosts.run import Run
+from stretto.launch.hosts.run import Run, display_name_of, is_called
 from stretto.launch.hosts.run_folder import (
     KEPT_STATES,
     RunFolder,
@@ -33,20 +33,24 @@ def find_weights(part: str, command: str | None, scratch: Path) -> tuple[str, Sa
         DataError: there is no such run, or the hosts that may have its weights do not answer.
     """
     here = saved_states() | final_weights()
-    on_hosts = {run.name: run for run in known_runs() if run.job.command and not run.is_invited}
-    for name in sorted((name for name in here.keys() | on_hosts.keys() if part in name), reverse=True):
+    known = known_runs()
+    on_hosts = {run.name: run for run in known if run.job.command and not run.is_invited}
+    resumes = {run.name: run.job.resumes for run in known}
+    meant = (name for name in here.keys() | on_hosts.keys() if is_called(part, name, resumes.get(name, ())))
+    for name in sorted(meant, reverse=True):
+        shown = display_name_of(name, resumes.get(name, ()))
         if name in here and not (name in on_hosts and _has_missed_steps(on_hosts[name])):
-            return name, _read_latest(here[name])
+            return shown, _read_latest(here[name])
         saved, problems = _fetch(Hosts(on_hosts[name], command), scratch / "weights")
         if saved is None and name not in here:
             saved = _read_backup(name, scratch / "weights")
         if saved is not None or name in here:
             if problems:
                 say(f"other hosts may have later weights. {problems}")
-            return name, _read_latest(here[name]) if saved is None else saved
+            return shown, _read_latest(here[name]) if saved is None else saved
         if problems:
-            raise DataError(f"the weights of {name} have not come. {problems}")
-        say(f"the hosts have no weights of {name}")
+            raise DataError(f"the weights of {shown} have not come. {problems}")
+        say(f"the hosts have no weights of {shown}")
     raise DataError(
         f"this machine knows no weights of a run{part and f' named {part!r}'}; use the machine that has started the "
         f"run, or one that has trained. A machine keeps the weights of its last {KEPT_STATES} runs. A run of --local "

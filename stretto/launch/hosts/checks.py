@@ -146,7 +146,7 @@ def _compare(checked: _Checked, job: Job, source: str, files: Mapping[str, str])
     if not host.agents:
         return
     if not facts.torch:
-        raise HostError(host.name, f"{host.python} has no PyTorch", "install it there: pip install torch")
+        raise HostError(host.name, f"{host.python} has no PyTorch", f"run there: {host.python} -m pip install torch")
     if facts.files is None:
         raise HostError(host.name, f"there is no {job.script} in {host.folder}", "copy the project with --copy")
     if not facts.has_program:

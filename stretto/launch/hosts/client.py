@@ -104,7 +104,9 @@ class RunClient:
         if not self.run.is_invited:
             check_command(self._ssh or self.run.ssh)
         elif not any(is_here(self.run, index) for index in range(len(self.run.hosts))):
-            raise UsageError(f"{self.run.name} was started with an invitation; run this command on one of its machines")
+            raise UsageError(
+                f"{self.run.display_name} was started with an invitation; run this command on one of its machines"
+            )
         self._save()
         self.update(self.run)
         return self

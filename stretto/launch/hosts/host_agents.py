@@ -12,7 +12,7 @@ from stretto.core.redaction import redact
 from stretto.core.user_messages import TrainingWaits
 from stretto.launch.agent_process import AgentProcess
 from stretto.launch.hosts.run import AgentState, AgentStatus, HostStatus, Outcome, Run
-from stretto.launch.hosts.run_folder import RUN_VARIABLE, THREADS_VARIABLE, RunFolder
+from stretto.launch.hosts.run_folder import HOST_VARIABLE, RUN_VARIABLE, THREADS_VARIABLE, RunFolder
 from stretto.launch.hosts.script_files import changed_files
 from stretto.launch.hosts.situation import Situation
 from stretto.launch.local import agent_environment
@@ -112,8 +112,15 @@ class HostAgents:
             return None
         cause = self._cause[:1] + self._cause[1:][-_MAX_CAUSE_LINES:]
         code = self.supervisor.failed_exit_code if self._run.job.command else error.exit_code
-        text = f"the training {self.supervisor.failure_description}" if self._run.job.command else error
-        return Outcome(kind="failed", exit_code=code, wall=time.time(), reason=f"on {host}, {text}", cause=tuple(cause))
+        text = f"the run {self.supervisor.failure_description}" if self._run.job.command else error
+        return Outcome(
+            kind="failed",
+            exit_code=code,
+            wall=time.time(),
+            reason=f"on {host}, {text}",
+            cause=tuple(cause),
+            is_before_training=bool(self._folder.read_note("untrained")),
+        )
 
     @property
     def own_exit_code(self) -> int | None:
@@ -191,6 +198,7 @@ class HostAgents:
         extra = {"STRETTO_SUMMARY": "1", "STRETTO_ADDRESS": run.hosts[self._index].address}
         if job.command:
             extra |= {RUN_VARIABLE: run.name, THREADS_VARIABLE: os.environ.get("OMP_NUM_THREADS", "")}
+            extra[HOST_VARIABLE] = run.hosts[self._index].name
         if job.command and (changed := changed_files(run.files)):
             self._write_line(f"stretto: changed since the run began: {', '.join(changed)}", True)
         first = self._first_address(run)

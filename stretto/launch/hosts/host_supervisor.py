@@ -137,12 +137,10 @@ class HostSupervisor:
         is_idle = self._is_joined and not has_process and not situation.is_training
         if is_idle and self._successor and not situation.has_quorum:
             self._folder.write_note("successor", self._successor)
-            return (
-                f"the other machines have begun {self._successor} with this invitation, so this one leaves {run.name}"
-            )
+            return "the other machines have started again with this invitation, so this one leaves its earlier start"
         if self._has_lasted("idle", is_idle, _ALONE_SECONDS):
             self._fail(run, "no machine has trained for a day; start the run again", NetworkError.exit_code)
-            return f"{run.name} ends. With --resume, the same command continues what it has saved"
+            return f"{run.display_name} ends. With --resume, the same command continues what it has saved"
         if self._has_lasted("idle", is_idle, _UNWATCHED_SECONDS) and run.is_invited and not self._folder.has_terminal:
             return "this machine has waited for an hour, and has no terminal; the same command returns to the run"
         return ""

@@ -42,8 +42,9 @@ find_uv() {
     command -v uv
 }
 
+# With pip, the user can add a package as our messages advise.
 install_with_torch() {
-    uv pip install --python "$place/bin/python" --reinstall-package stretto "$@" "torch==$torch" $requirements \
+    uv pip install --python "$place/bin/python" --reinstall-package stretto "$@" "torch==$torch" pip $requirements \
         "$source" >>"$log" 2>&1
 }
 

@@ -31,6 +31,7 @@ from stretto.launch.hosts.run_folder import (
     merge_copies,
     parse_run,
     remove_old_runs,
+    seems_running,
 )
 from stretto.launch.hosts.ssh import address_of, run_script
 from stretto.launch.process_poller import LineHandler
@@ -161,6 +162,7 @@ def plan_run(job: Job, hosts: Sequence[Host], ssh: str, *, copies: bool, say: Ca
         files=files,
         hosts=checked,
         tunnels=tunnels,
+        copies=copies,
         attempt=plan_attempt(checked, range(len(checked)), RestartPolicy(job.options.restarts)),
     )
 
@@ -184,12 +186,20 @@ def describe_tie(run: Run, *, is_attached: bool) -> str | None:
     return f"{risk}; a third machine breaks the tie, even if it does not train: --hosts {hosts}"
 
 
-def find_run(name: str | None, hosts: str | None = None, ssh: str | None = None, *, is_only: bool = False) -> Run:
+def find_run(
+    name: str | None,
+    hosts: str | None = None,
+    ssh: str | None = None,
+    *,
+    is_only: bool = False,
+    prefers_running: bool = False,
+) -> Run:
     """Return the newest run whose name contains ``name``.
 
     Args:
         hosts: ask these hosts; by default the runs that this machine knows are searched.
         is_only: refuse to choose if several of them may be running.
+        prefers_running: pass over later runs that have ended.
 
     Raises:
         DataError: there is none.
@@ -200,14 +210,18 @@ def find_run(name: str | None, hosts: str | None = None, ssh: str | None = None,
         confirm_new_keys(ssh or "ssh", names)
         lines = [line for host in names for line in run_script(ssh or "ssh", host, FIND_RUNS).split(b"\n")]
         runs = [replace(run, ssh=ssh or "ssh") for run in merge_copies([parse_run(line) for line in lines])]
-    found = [run for run in runs if (name or "") in run.name]
+    found = [run for run in runs if run.is_called(name or "")]
+    continued = {former for run in found for former in run.job.resumes}
+    found = [run for run in found if run.name not in continued]
+    if prefers_running:
+        found.sort(key=lambda run: not seems_running(run))
     running = [run for run in found if may_be_running(run)]
     if is_only and len(running) > 1:
-        raise UsageError(f"several runs may be running; name one of {', '.join(run.name for run in running)}")
+        raise UsageError(f"several runs may be running; name one of {', '.join(run.display_name for run in running)}")
     if found:
         return (running if is_only and running else found)[0]
     problem = f"{hosts or 'this machine'} knows no run on hosts{f' named {name!r}' if name else ''}"
-    known = f"; known: {', '.join(run.name for run in runs[:5])}" if runs else ""
+    known = f"; known: {', '.join(dict.fromkeys(run.display_name for run in runs[:5]))}" if runs else ""
     raise DataError(
         f"{problem}{known}; start one with stretto join or run --hosts, or ask one of its hosts with --hosts HOST. "
         "For a local run, use stretto watch or stretto report"
@@ -263,7 +277,7 @@ def attach(
             were_gone = are_gone
             all_have_left = _have_all_left(client)
             if all_have_left and has_run and not client.recalls:
-                show(f"stretto: all hosts have left {run.name}; stretto attach starts them again", True)
+                show(f"stretto: all hosts have left {run.display_name}; stretto attach starts them again", True)
                 return 128 + signal.SIGTERM
             client.recalls = (
                 all_have_left if not client.recalls else any(one.has_left for one in client.contacts.values())
@@ -272,7 +286,7 @@ def attach(
                 number = received.pop(0)
                 if number in (signal.SIGHUP, signal.SIGQUIT):
                     forget_closed_terminal()
-                    show(f"stretto: {run.name} keeps running; see stretto status, logs, attach and stop", True)
+                    show(f"stretto: {run.display_name} keeps running; see stretto status, logs, attach and stop", True)
                     return 128 + number
                 is_preempted = number == signal.SIGTERM and bool(run.job.command) and run.size == 1
                 _request_stop(client, show, 128 + number, reason="its launcher got SIGTERM" * is_preempted)
@@ -315,7 +329,7 @@ def stop(run: Run, display: Display, ssh: str | None = None, *, at_once: bool = 
                 if received:
                     client.update(replace(client.run, ends_at_once=True))
     _mention_uninformed(client, show)
-    show(f"stretto: {client.run.name} {describe_outcome(client.run)}", True)
+    show(f"stretto: {client.run.display_name} {describe_outcome(client.run)}", True)
     if client.errors:
         raise NetworkError(_describe_uninformed(client))
     if client.run.saving_error:
@@ -357,7 +371,7 @@ def add_hosts(run: Run, hosts: Sequence[Host], ssh: str | None, *, copies: bool,
     client = _ask_hosts(run, ssh, skips_silent=True)
     run, absent = client.run, client.silent | client.errors.keys()
     if not any(contact.is_running for contact in client.contacts.values()):
-        raise UsageError(f"no host that can be reached runs {run.name}; start it again with stretto attach")
+        raise UsageError(f"no host that can be reached runs {run.display_name}; start it again with stretto attach")
     if run.size == 1:
         raise UsageError("a run that started with one agent cannot grow; stop the run, and start it with all hosts")
     names = {host.name for host in hosts}
@@ -397,7 +411,9 @@ def remove_hosts(run: Run, names: Sequence[str], ssh: str | None) -> Run:
         exact = [index for index in listed if run.hosts[index].name == name]
         found = exact or [index for index in listed if _is_called(run.hosts[index].name, name)]
         if len(found) != 1:
-            raise UsageError(f"{name} is not exactly one of the hosts of {run.name}, which are {run.names(listed)}")
+            raise UsageError(
+                f"{name} is not exactly one of the hosts of {run.display_name}, which are {run.names(listed)}"
+            )
         removed.update(found)
     _check_removal(client, removed, ssh or run.ssh)
     running = [index for index in removed if client.contacts[index].is_running]
@@ -413,7 +429,9 @@ def _ask_hosts(run: Run, ssh: str | None, *, skips_silent: bool = False) -> RunC
     with RunClient(run, ssh, waits_for_all=False, skips_silent=skips_silent) as client:
         client.catch_up()
     if client.run.outcome is not None:
-        raise UsageError(f"{run.name} {describe_outcome(client.run)}; start a new run with the hosts that you want")
+        raise UsageError(
+            f"{run.display_name} {describe_outcome(client.run)}; start a new run with the hosts that you want"
+        )
     if run.job.launcher:
         raise UsageError("a DDP script has fixed ranks; stop the run, and start it with the hosts that you want")
     return client
@@ -423,7 +441,9 @@ def _check_removal(client: RunClient, removed: set[int], ssh: str) -> None:
     run, contacts = client.run, client.contacts
     staying = contacts.keys() - run.removed - removed
     if not any(run.hosts[index].agents for index in staying):
-        raise UsageError(f"{run.name} would have no machine left that trains; use stretto stop, or stretto add first")
+        raise UsageError(
+            f"{run.display_name} would have no machine left that trains; use stretto stop, or stretto add first"
+        )
     if not any(contacts[index].is_current for index in staying):
         raise NetworkError(f"nothing was removed. {'. '.join(map(str, client.errors.values()))}")
     running = {index for index, contact in contacts.items() if contact.is_running}
@@ -480,7 +500,7 @@ def _exit_code(client: RunClient, display: Display, *, has_run: bool) -> int:
         show(f"stretto: {_describe_uninformed(client)}", True)
     if outcome.kind == "failed":
         if run.job.command:  # (the code is that of the user's command)
-            show(f"stretto: {outcome.reason}", True)
+            display.say(Detail(outcome.reason) if outcome.is_before_training else outcome.reason)
             return outcome.exit_code
         raise {kind.exit_code: kind for kind in (UsageError, NetworkError)}.get(outcome.exit_code, ScriptFailed)(
             outcome.reason
@@ -488,7 +508,7 @@ def _exit_code(client: RunClient, display: Display, *, has_run: bool) -> int:
     if run.saving_error:
         raise DataError(run.saving_error)
     if outcome.kind == "finished":
-        line = f"{run.name} {describe_outcome(run)}"
+        line = f"{run.display_name} {describe_outcome(run)}"
         is_told = has_run and bool(run.job.command) and not outcome.reason  # (by the last lines of joined machines)
         display.say(Detail(line) if is_told else line)
     return outcome.exit_code

@@ -12,7 +12,8 @@ from stretto.launch.hosts.situation import Situation
 
 def removal_command(run: Run, indices: Iterable[int]) -> str:
     """Return the command after which the run no longer waits for these hosts."""
-    return shlex.join(["stretto", "remove", ",".join(run.hosts[index].name for index in sorted(indices)), run.name])
+    names = ",".join(run.hosts[index].name for index in sorted(indices))
+    return shlex.join(["stretto", "remove", names, run.display_name])
 
 
 def describe_minority(situation: Situation, index: int) -> str:

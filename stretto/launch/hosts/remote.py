@@ -249,7 +249,7 @@ def _check_port(port: int) -> None:
 
 def _make_room(new: Run) -> None:
     """End the runs that a power cut has interrupted and ``new`` continues, so that nobody starts them again."""
-    outcome = Outcome(kind="stopped", exit_code=143, wall=time.time(), reason=f"{new.name} continues it")
+    outcome = Outcome(kind="stopped", exit_code=143, wall=time.time(), reason="a later start continues it")
     for run, folder in _unfinished_runs(new.job):
         with folder.lock() as lock:
             if lock is not None and run.name != new.name:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hmac
 import re
 from collections import Counter
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping, Sequence
 from itertools import zip_longest
 from pathlib import Path
 from typing import Final, Literal, TypeAlias
@@ -155,6 +155,7 @@ class Outcome(Struct, frozen=True, kw_only=True):
         reason: why it has failed, or what has stopped it if not the user, in one line.
         cause: the lines that show the error of the script.
         first_host: the host that had rank 0 when the run finished, or the final model of ``stretto join``.
+        is_before_training: whether a command has failed before its first steps. Then there is nothing to rescue.
     """
 
     kind: Literal["finished", "stopped", "failed"]
@@ -163,12 +164,24 @@ class Outcome(Struct, frozen=True, kw_only=True):
     reason: str = ""
     cause: tuple[str, ...] = ()
     first_host: int | None = None
+    is_before_training: bool = False
+
+
+def display_name_of(name: str, resumes: Sequence[str]) -> str:
+    """Return the name by which the user knows a run: that of its first start, which is the last in ``resumes``."""
+    return resumes[-1] if resumes else name
+
+
+def is_called(part: str, name: str, resumes: Sequence[str]) -> bool:
+    """Return whether the user may mean a run by this part of a name."""
+    return any(part in one for one in (name, *resumes))
 
 
 class Run(Struct, frozen=True, kw_only=True):
     """A run on several hosts.
 
     Attributes:
+        name: that of its folders. Each start that continues a run has its own, so messages use :attr:`display_name`.
         ssh: the ssh command, with its options.
         files: checksums of the script and of its own modules, by path.
         hosts: only ever grows. Agents are numbered through the hosts in order.
@@ -183,6 +196,7 @@ class Run(Struct, frozen=True, kw_only=True):
         routes: the addresses at which this host has reached others.
         launcher_files: under ``stretto join`` with ``--hosts`` or on one machine, checksums of the command's files
             where the user has typed it.
+        copies, installs: whether it began with ``--copy`` and with ``--install``, which then hold for added hosts.
     """
 
     name: str
@@ -203,6 +217,15 @@ class Run(Struct, frozen=True, kw_only=True):
     invitation: str = ""
     routes: dict[int, str] = {}
     launcher_files: dict[str, str] = {}
+    copies: bool = False
+    installs: bool = False
+
+    @property
+    def display_name(self) -> str:
+        return display_name_of(self.name, self.job.resumes)
+
+    def is_called(self, part: str) -> bool:
+        return is_called(part, self.name, self.job.resumes)
 
     @property
     def is_invited(self) -> bool:
@@ -295,7 +318,6 @@ class Run(Struct, frozen=True, kw_only=True):
         """Return the words for the messages of a host."""
         return Words(
             is_joined=bool(self.job.command),
-            is_invited=self.is_invited,
             hosts={label: host.name for at, host in enumerate(self.hosts) for label in self.labels(at)},
             own_host="" if self.is_invited else self.hosts[index].name,
         )

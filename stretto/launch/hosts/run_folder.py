@@ -63,6 +63,8 @@ RUN_VARIABLE: Final = "STRETTO_RUN_NAME"
 """Tells a machine process of ``stretto join`` in which run's folder it saves."""
 THREADS_VARIABLE: Final = "STRETTO_HOST_THREADS"
 """Tells it the host's own ``OMP_NUM_THREADS``, which it could not tell from the launcher's default."""
+HOST_VARIABLE: Final = "STRETTO_HOST_NAME"
+"""Tells it what the user calls its host."""
 FIND_RUNS: Final = 'cat "${XDG_STATE_HOME:-$HOME/.local/state}"/stretto/hosts/*/*/run.json 2>/dev/null; true'
 """A shell command that prints all copies of runs on a machine, one a line."""
 _BLOCK_BYTES: Final = 1 << 20
@@ -70,14 +72,27 @@ _LINE: Final = re.compile(r"([0-9-]{10}T[0-9:.]{12}\+00:00) ([a-z-]+) (.*)", re.
 
 Stream: TypeAlias = Literal["output.log", "events.jsonl"]
 Note: TypeAlias = Literal[
-    "pid", "identity", "bar", "exit", "relays", "successor", "result", "copy", "open", "origin", "used", "warning"
+    "pid",
+    "identity",
+    "bar",
+    "exit",
+    "relays",
+    "successor",
+    "result",
+    "copy",
+    "open",
+    "origin",
+    "used",
+    "warning",
+    "untrained",
 ]
 """``pid``: of the supervisor. On an invited machine, ``identity``: that of its host;
 ``exit``: the code with which it has left the run; ``relays``: its supervisor stays for the others;
 ``successor``: the run that has taken over its invitation. Under ``stretto join``, ``result``: this host has made the
 final model; ``copy``: it can supply that model; ``open``: the user has yet to get the result;
 ``bar``: the unfinished line of its command, if that is shown; ``origin``: the working folder of the launcher;
-``warning``: a signal that is meant for the script; ``used``: see :attr:`RunFolder.used_files`.
+``warning``: a signal that is meant for the script; ``used``: see :attr:`RunFolder.used_files`;
+``untrained``: a command has failed before the first steps of the run.
 """
 
 
@@ -141,7 +156,7 @@ class RunFolder:
 
     def start_supervisor(self, lock: int) -> subprocess.Popen[bytes]:
         """Start the supervisor without a terminal, and pass the lock on to it."""
-        for note in ("pid", "bar", "exit", "relays", "successor", "result", "copy", "left", "warning"):
+        for note in ("pid", "bar", "exit", "relays", "successor", "result", "copy", "left", "warning", "untrained"):
             (self.path / note).unlink(missing_ok=True)
         with (self.path / "lock").open("ab", buffering=0) as starts:
             starts.write(f"{time.time():.0f}\n".encode())
@@ -370,6 +385,12 @@ def may_be_running(run: Run) -> bool:
     """Return whether a run has neither ended, nor has this machine left it for good."""
     folders = host_folders(run.name).values()
     return run.outcome is None and not (folders and all(one.was_ended and not one.is_running for one in folders))
+
+
+def seems_running(run: Run) -> bool:
+    """Like :func:`may_be_running`, but a run with an invitation counts only while it runs on this machine."""
+    is_here = any(folder.is_running for folder in host_folders(run.name).values())
+    return may_be_running(run) and (is_here or not run.is_invited)
 
 
 def remove_old_runs(but: Container[str] = ()) -> None:

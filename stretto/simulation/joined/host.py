@@ -67,7 +67,7 @@ class ToyHost:
     def show(self, overview: Overview) -> None:
         """Nobody watches."""
 
-    def show_output(self, is_shown: bool) -> None:
+    def show_output(self, is_shown: bool, machine: int | None) -> None:
         """The scripts print nothing."""
 
     def on_script(self, state: State) -> None:

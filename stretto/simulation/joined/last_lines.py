@@ -57,7 +57,7 @@ def _command_of(observer: Observer, uid: str) -> ToyCommand:
 
 
 def _check_holders(text: str, observer: Observer, final: ToyCommand) -> None:
-    if len(observer.training.shares) == 1 and f"the training has finished after {final.global_step} steps" in text:
+    if len(observer.training.shares) == 1 and f"the run has finished after {final.global_step} steps" in text:
         return
     line = _find(r"(.*) the final model, after (\d+) steps?( on each)?", text)
     equal = [command for command in observer.commands if command.exit_code == 0 and command.checksum == final.checksum]

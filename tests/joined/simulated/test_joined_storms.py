@@ -55,7 +55,7 @@ def test_a_script_that_lags_is_ended_when_the_others_have_finished():
     lines = []
     run(TWO, Fault(7.0, "crash", (1,)), log=lines.append, is_divided=False, batches=(64, 64))
     said = "\n".join(lines)
-    assert "the command of machine 1 is ended, because the training is over" in said
+    assert "is ended, because the run is over" in said
     assert "on the data of machine 1, which failed or lagged" in said
 
 

@@ -101,7 +101,7 @@ def test_the_quick_start_copies_the_project_to_hosts_trains_and_fetches_the_mode
     code, output = project.stretto(
         "join", *project.run[1:], *folders, "--copy", "--output=out", "--share=1,1", "--", *command
     )
-    assert code == 0 and "all machines have the final model" in output, output
+    assert code == 0 and "It matches single-machine training" in output, output
     own = [line for line in output.splitlines() if "stretto: " in line]
     assert len(own) == 4 and all(line.count(". ") <= 1 for line in own), output
     fetched = torch.load("out/model.pt")

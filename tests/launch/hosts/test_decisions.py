@@ -249,8 +249,8 @@ def test_the_error_of_a_joined_script_names_its_host(clock: Clock) -> None:
         agents.supervisor.start(1, [sys.executable, "-Sc", "raise MemoryError"], {"STRETTO_STATE": str(folder.path)})
         while (failure := agents.failure("b")) is None:
             agents.supervisor.poll()
-    assert failure.reason == "on b, the training ended with exit code 1"
-    assert folder.read("output.log", 0)[0][0].endswith("machine 1 (b) failed: MemoryError")
+    assert failure.reason == "on b, the run ended with exit code 1"
+    assert failure.cause[-1] == "1| MemoryError"
 
 
 def test_a_minority_never_resumes_and_gives_up_after_a_day_unless_it_trains(clock: Clock) -> None:

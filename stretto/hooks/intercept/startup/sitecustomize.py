@@ -6,6 +6,8 @@ because the command may start any Python.
 
 from __future__ import annotations
 
+import builtins
+import functools
 import importlib.machinery
 import importlib.util
 import mmap
@@ -24,6 +26,10 @@ _IMPORTERS = (
     "torchdata.stateful_dataloader",
 )
 """The hooks patch these modules. If one of them were the first to import torch, the hooks would find it half loaded."""
+_NO_INPUT = (
+    "the script waits for input(), but nobody can answer: it runs without a terminal, so that it can be restarted. "
+    "Give it the answer in the command, as with: stretto join -- sh -c 'echo y | python train.py'"
+)
 
 
 def _leave_mark() -> mmap.mmap:
@@ -65,6 +71,25 @@ class _TorchFirst:
         return importlib.util.find_spec(name)
 
 
+def _explain_missing_input() -> None:
+    """A command has no terminal, since it may be restarted at any time, or run on another machine."""
+    ask = builtins.input
+    is_explained = False
+
+    @functools.wraps(ask)
+    def explain(*prompt: object) -> str:
+        nonlocal is_explained
+        try:
+            return ask(*prompt)
+        except EOFError:
+            if not is_explained and os.path.samestat(os.fstat(0), os.stat(os.devnull)):
+                is_explained = True
+                importlib.import_module(f"{_PACKAGE}.shared.launcher_pipe").warn_for_all(_NO_INPUT)
+            raise
+
+    builtins.input = explain
+
+
 def _run_hidden_module() -> None:
     """Run the ``sitecustomize`` that Python would have run without this one."""
     here = os.path.dirname(os.path.abspath(__file__))
@@ -80,6 +105,7 @@ if __name__ == "sitecustomize":
         _add_package()
         if sys.version_info >= _OLDEST["Python"]:
             importlib.import_module(f"{_PACKAGE}.files.guard").guard_from_start(os.environ["STRETTO_JOIN"])
+            _explain_missing_input()
         importlib.import_module(f"{_PACKAGE}.intercept.other_backends").install()
         sys.meta_path.insert(0, _TorchFirst())
         importlib.import_module(f"{_PACKAGE}.shared.import_watch").when_imported("torch", lambda _: _install_hooks())

@@ -49,7 +49,7 @@ from ...shared.torch_internals import count_ranks, has_process_group
 from .grants import Grants
 
 _Obey: TypeAlias = Callable[[Order, Tensor], Message | None]
-_GONE: Final = "stretto: this training ends, because its `stretto join` has ended"
+_GONE: Final = "stretto: this script ends, because its `stretto join` has ended"
 
 
 class MachineConnection:

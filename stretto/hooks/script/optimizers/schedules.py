@@ -240,7 +240,7 @@ class Schedules:
         else:
             self._say(
                 f"{type(scheduler).__name__} counts steps, and was made before any len() of a divided loader. If its "
-                f"length comes from len(dataset), the training ends after {1 / self._data.shortening:.0%} of the "
+                f"length comes from len(dataset), the run ends after {1 / self._data.shortening:.0%} of the "
                 "schedule, at too high a rate. Then start again with --divide-schedule, or compute that length from "
                 "len(loader). If the script makes a fixed number of steps, name it with --steps."
             )

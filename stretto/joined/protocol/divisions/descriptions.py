@@ -34,7 +34,7 @@ class Introduction(NamedTuple):
 def describe_epochs(report: Report, config: RunConfig) -> Introduction:
     data = report.data
     if not data.is_divided:
-        return Introduction("each train on batches of their own, and average their weights")
+        return Introduction("each train on batches of their own, with local SGD")
     # The default has tried shared steps already, and has said why it gave them up.
     remedy = "" if config.options.divide == "auto" else f" ({_advise_shared_steps(data, config.machines)})"
     return Introduction(
@@ -114,12 +114,12 @@ def _warn_of_fixed_steps(data: DataState, machines: int) -> str:
     recipe = data.recipe
     if recipe.last_step:
         return (
-            f"each script still makes its {recipe.last_step:,} steps, so the training ends no sooner, and sees "
+            f"each script still makes its {recipe.last_step:,} steps, so the run ends no sooner, and sees "
             f"{machines} times the data. Set {-(-recipe.last_step // machines):,} steps instead"
         )
     if recipe.steps and (part := recipe.warm_up * machines / recipe.steps) > _LONG_WARM_UP:
         return (
-            f"the warm-up now takes {min(1.0, part):.0%} of the training. Set {max(1, recipe.warm_up // machines):,} "
+            f"the warm-up now takes {min(1.0, part):.0%} of the run. Set {max(1, recipe.warm_up // machines):,} "
             f"warm-up steps instead"
         )
     return ""

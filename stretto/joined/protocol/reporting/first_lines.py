@@ -1,4 +1,4 @@
-"""The first line of a training: how the machines divide it, and which model that trains."""
+"""The first line of a run: how the machines divide it, and which model that trains."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def describe_start(plan: Plan, config: RunConfig, weights: int) -> Iterator[Deta
     """Yield that line, its details, and any warning."""
     division = division_of(config)
     if plan.state.use.trainer is not None:
-        yield f"one machine trains {weights:,} weights. After a crash, its script continues from the last save"
+        yield Detail(f"one machine trains {weights:,} weights. After a crash, its script continues from the last save")
         return
     first = plan.participants[0].report
     words = division.describe(first)

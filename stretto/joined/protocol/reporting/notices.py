@@ -135,9 +135,11 @@ class Notices:
     def on_different_weights(self, source: int) -> None:
         self._say(f"the scripts begin with different weights; all get those of machine {self._name(source)}")
 
-    def on_resume(self, step: int) -> None:
+    def on_resume(self, step: int, *, is_alone: bool = False) -> None:
+        """A script that trains alone says so when it has replayed."""
         self._is_resumed = True
-        self._say(f"the run continues from its saved state, after step {step:,}")
+        line = f"the run continues from its saved state, after step {step:,}"
+        self._say(Detail(line) if is_alone else line)
 
     def on_start(self, plan: Plan, config: RunConfig, weights: int) -> None:
         if SLICING in config.disabled_shortcuts:
@@ -189,7 +191,7 @@ class Notices:
             self._name_mode(state, config)
         if state.cadence.is_short and config.options.lr_factor is None:
             self._say_once(
-                f"while they average their weights every {state.cadence.interval} steps, Adam and its relatives get a "
+                f"during local SGD with an interval of {state.cadence.interval}, Adam and its relatives get a "
                 "higher learning rate, since a mean is shorter than its parts (--divide steps --lr-factor 1 keeps it)"
             )
 
@@ -216,7 +218,7 @@ class Notices:
         state = plan.state
         self._describe_use(before, plan, config)
         if state.use.trainer in plan.admitted:
-            self._say(f"the script has replayed its finished steps, and trains on after step {state.global_step:,}")
+            self._say(f"the script replays its finished steps, and then trains on after step {state.global_step:,}")
             return
         if before.round and state.leader not in (None, before.leader):
             self._say(f"machine {self._name(state.leader)} leads from now on, so its files are the result")
@@ -268,7 +270,7 @@ class Notices:
         elif use.trainer is None and _has_divided(plan.state, config):
             self._say_start(plan, config)
         if plan.state.sharing.has_turns and (harm := plan.participants[0].report.data.turn_harm):
-            self._say_once(f"turns may harm this training, since {harm}; a run without options takes none")
+            self._say_once(f"turns may harm this run, since {harm}; a run without options takes none")
         if plan.state.sharing.has_paired_batches and not before.sharing.has_paired_batches:
             self._say("to measure the gradient noise for --fastest, a few updates from now on combine two batches")
         self._has_named_turns = use.takes_turns and (self._has_named_turns or plan.state.sharing.has_turns)
@@ -294,9 +296,9 @@ class Notices:
     def _describe_fast_forward(self, one: Participant, plan: Plan) -> None:
         if one.machine in plan.admitted:
             work = "takes turns" if plan.state.sharing.has_turns else "shares the steps"
-            self._say(
-                f"machine {self._name(one.machine)} has caught up, and {work} after step {plan.state.global_step:,}"
-            )
+            line = f"machine {self._name(one.machine)} has caught up, and {work} after step {plan.state.global_step:,}"
+            are_turns_ahead = (plan.state.sharing.turns_since or 0) > plan.state.global_step  # (a line says when)
+            self._say(Detail(line) if are_turns_ahead else line)
         elif one.report.is_first and one.global_step < plan.state.global_step:
             text = (
                 f"machine {self._name(one.machine)} fast-forwards through {plan.state.global_step - one.global_step:,} "

@@ -65,7 +65,7 @@ def _describe_steps(tally: StepTally, state: RunState) -> str:
 
 
 def warn_of_harm(tally: EpochTally | StepTally, state: RunState, config: RunConfig) -> str | None:
-    """Return the very last line, if the model may be clearly worse than that of the script alone."""
+    """Return a warning if the model may be clearly worse than that of the script alone."""
     if (reason := state.all_reduce.deviation) is not None and reason.cause is Cause.UNEQUAL_ENDS:
         return None  # That is the harm, and a longer training would not cure it.
     if tally.missed_fraction > _HARMFUL:
@@ -78,7 +78,7 @@ def warn_of_harm(tally: EpochTally | StepTally, state: RunState, config: RunConf
         )
     if has_too_many_machines(state, config):
         return (
-            f"{config.machines} machines are more than this training can use: their updates are much alike (cosine "
+            f"{config.machines} machines are more than this run can use: their updates are much alike (cosine "
             f"{state.agreement:.2f}). If the model is worse than on one machine, train more epochs, or use fewer "
             "machines"
         )

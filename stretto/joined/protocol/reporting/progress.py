@@ -18,7 +18,7 @@ from stretto.joined.protocol.replicas import ReplicaState
 from stretto.joined.protocol.reporting.advice import advise
 from stretto.joined.protocol.reporting.history import History
 from stretto.joined.protocol.reporting.losses import find_evaluation, is_finite, mean_loss
-from stretto.joined.protocol.reporting.spares import advise_sharing
+from stretto.joined.protocol.reporting.spares import advise_sharing, spell_seconds
 from stretto.joined.protocol.reporting.sync_modes import describe_model, judge_model
 from stretto.joined.protocol.reporting.traffic import HourlyRate
 from stretto.joined.protocol.run_state import RunConfig, RunState
@@ -28,6 +28,9 @@ from stretto.monitoring.overview import Evaluation, MachineRow, MachineState, Ov
 _RECENT_SECONDS: Final = 60.0
 _MEASURED_SECONDS: Final = 5.0
 """A shorter training says too little for an estimate or for advice."""
+_FIRST_LINE_SECONDS: Final = 60.0
+_LINE_SECONDS: Final = 1800.0
+"""The lines about the progress come ever more rarely, until they are so far apart."""
 _POOR_SPEEDUP: Final = 1.2
 _OVERVIEWS: Final = 2000
 """This many come a second apart. Later ones are rarer, as are those of more than ``_MANY_MACHINES``."""
@@ -57,10 +60,15 @@ class _RoundEnd(NamedTuple):
 class Progress:
     """The builder of the run's overview.
 
-    ``show`` gets an overview when the state of a machine changes, and else at most once a second.
+    ``show`` gets an overview when the state of a machine changes, and else at most once a second. ``say`` gets a line
+    about the progress now and then.
     """
 
-    def __init__(self, now: Callable[[], float], show: Callable[[Overview], None]) -> None:
+    def __init__(
+        self, now: Callable[[], float], show: Callable[[Overview], None], say: Callable[[str], None] = lambda _: None
+    ) -> None:
+        self._say = say
+        self._next_line = _FIRST_LINE_SECONDS
         self._now = now
         self._show = show
         self._overview = Overview()
@@ -140,6 +148,9 @@ class Progress:
                 self._speeds_alone[number] = speed
         self._add_times(work * find_efficiency(state.use.noise_scale, _count_batches(before)), reports)
         self._add_round_end(state, epoch, work)
+        if (seconds := self._history.seconds) >= self._next_line:
+            self._next_line = seconds + min(2 * seconds, _LINE_SECONDS)
+            self._say(describe_progress(self._describe(statuses, state, config)))
 
     def _add_losses(self, reports: Sequence[Report], step: int) -> None:
         self._losses += [one for one in reports if one.loss is not None]
@@ -274,7 +285,7 @@ class Progress:
     def finish(
         self, statuses: Sequence[Status], state: RunState, config: RunConfig, said: Sequence[str], advice: str | None
     ) -> str:
-        """Show the last overview, and return the clause on the speedup, if that is known.
+        """Show the last overview, and return the words for the speedup, if that is known.
 
         ``advice`` is for a better model. It replaces the advice for speed.
         """
@@ -283,8 +294,8 @@ class Progress:
         is_known = last.speedup is not None and (config.may_train_alone or not last.is_imitated)
         if config.may_train_alone and last.speedup is not None and last.speedup < _POOR_SPEEDUP:
             self.advice_for_speed = last.advice or ("" if division_of(config).has_shards else self._advice_for_sharing)
-        speedup = f"; the training was {last.describe_speedup()}" if is_known else ""
-        lines = [said[0] + speedup, *said[1:]]
+        speedup = last.describe_speedup() if is_known else ""
+        lines = [said[0] + (speedup and f"; the run was {speedup}"), *said[1:]]
         reported = [line for line in (*lines, self._summarize(last)) if line]
         last = replace(last, outcome="finished", last_lines=reported, seconds_left=None, advice=advice or last.advice)
         self._publish(last)
@@ -302,6 +313,21 @@ class Progress:
             return text
         mean = sum(loss for _, loss in losses) / len(losses)
         return f"{text}; from step {losses[0][0]:,} on, the training loss was about {mean:.3g}"
+
+
+def describe_progress(now: Overview) -> str:
+    """A plain loop does not tell how many epochs it makes, so only the time of one is known.
+
+    >>> describe_progress(Overview(step=1200, last_step=9000, seconds_left=780))
+    'step 1,200 of 9,000; about 13 min left'
+    """
+    line = f"step {now.step:,}"
+    if now.last_step:
+        line += f" of {now.last_step:,}"
+        return f"{line}; about {spell_seconds(now.seconds_left)} left" if now.seconds_left else line
+    if now.epoch is not None:
+        line += f", in epoch {math.floor(now.epoch) + 1:,}"
+    return f"{line}; each epoch takes about {spell_seconds(now.epoch_seconds)}" if now.epoch_seconds else line
 
 
 def _count_batches(state: RunState) -> int:

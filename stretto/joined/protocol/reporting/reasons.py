@@ -23,7 +23,7 @@ _SENTENCES: Final = {
     Cause.GPU_SPEEDS: "the speeds of the GPUs",
     Cause.GPU_COUNTS: "the numbers of GPUs",
     Cause.UNTIMED_BATCH_NORM: "slices would change its batch norm, and their gain cannot be predicted in this loop",
-    Cause.SLOW_LINK: "even a rounded all-reduce would make a step take {:.3g} times as long",
+    Cause.SLOW_LINK: "even a quantized all-reduce would make a step take {:.3g} times as long",
     Cause.HIDDEN_GRADIENTS: "the optimizer's gradients cannot be reached",
     Cause.UNEQUAL_PARAMETERS: "the optimizers of the machines train different parameters in step {:,}",
     Cause.UNEQUAL_PRECISION: "machine {} trains in float16 with a GradScaler, and machine {} has none",
@@ -62,7 +62,7 @@ _SENTENCES: Final = {
     ),
     Cause.CLIPS_EARLY: "the script clips or edits its gradients while accelerator.sync_gradients is false",
     Cause.UNCOUNTED_TOKENS: "this Trainer does not tell the tokens of a slice, so slices count by their samples",
-    Cause.INEXACT_SLICES: "slices may change this training, because {}",
+    Cause.INEXACT_SLICES: "slices may change this run, because {}",
     Cause.SLICED_BATCH_NORM: "batch norm takes its statistics from each machine's slice, as under DDP",
     Cause.UNEQUAL_CHOICES: (
         "the scripts chose different {} in step {:,}. Each has only the samples and the losses of its own slices, so "

@@ -49,4 +49,6 @@ def advise_sharing(data: DataState, config: RunConfig, decision: DivisionDecisio
 
 
 def spell_seconds(seconds: float) -> str:
+    if seconds >= 100:
+        return f"{seconds / 60:.0f} min" if seconds < 6000 else f"{seconds / 3600:.1f} h"
     return f"{1000 * seconds:.0f} ms" if seconds < 1 else f"{seconds:.1f} s"

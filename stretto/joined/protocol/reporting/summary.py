@@ -18,8 +18,14 @@ def find_holders(statuses: Sequence[Status], final: Status) -> list[Status]:
     return [final, *(status for status in statuses if status is not final and 0 != status.checksum == final.checksum)]
 
 
+def describe_result(final: Status, speedup: str, verdict: str, place: str) -> str:
+    """Return the very last line. The ``speedup`` and the ``place`` of the files may be unknown."""
+    line = f"the run has finished after {_steps(final.global_step)}" + (speedup and f", and was {speedup}")
+    return ". ".join(filter(None, (line, verdict, place)))
+
+
 def describe_end(statuses: Sequence[Status], state: RunState, config: RunConfig) -> list[Detail | str]:
-    """Return the lines. If there is a final model, the first one says who has it."""
+    """Return the lines before that. If there is a final model, the first one says who has it."""
     final = find_final(statuses, state)
     if final is None:
         return [
@@ -31,17 +37,14 @@ def describe_end(statuses: Sequence[Status], state: RunState, config: RunConfig)
     holders = [status for status in finished if status in find_holders(statuses, final)]
     others = [status for status in finished if status not in holders]
     place = f"the result is that of machine {final.name}, whose command has run in {final.folder}"
-    is_alone = state.use.trainer is not None
-    is_as_usual = final.machine == 0 and (is_alone or len(holders) == config.machines)
-    lines: list[Detail | str] = [
-        _name_holders(final, holders, finished, config, is_alone=is_alone),
-        Detail(place) if is_as_usual else place,
-    ]
+    who = _name_holders(final, holders, finished, config, is_alone=state.use.trainer is not None)
+    may_differ = others or (len(holders) < config.machines and _has_unnamed_end(final, state, config))
+    lines: list[Detail | str] = [who, place] if may_differ else [Detail(who), Detail(place)]
     if final.has_false_past:
         lines.append("the result may have a wrong best model or history; a warning after the restart says why")
     if division_of(config).has_shards:  # The tally of shared steps says all that is missing.
         lines += _describe_lacking_steps(final, finished, state, config)
-    if others or (len(holders) < config.machines and _has_unnamed_end(final, state, config)):
+    if may_differ:
         lines.append(_explain(final, others, config))
     return [*lines, *_describe_early_end(final, state)]
 
@@ -58,7 +61,7 @@ def _describe_failures(statuses: Sequence[Status]) -> Iterator[str]:
 def _describe_early_stops(statuses: Sequence[Status], state: RunState) -> Iterator[str]:
     if early := [status for status in statuses if has_ended_early(status, state)]:
         yield (
-            f"the training has failed: the script of machine {early[0].name} has ended in step "
+            f"the run has failed: the script of machine {early[0].name} has ended in step "
             f"{early[0].global_step:,}, before it caught up with the run, as by early stopping. Turn that off, or let "
             "the script load its own checkpoint, and add --resume"
         )
@@ -68,9 +71,7 @@ def _name_holders(
     final: Status, holders: Sequence[Status], finished: Sequence[Status], config: RunConfig, *, is_alone: bool
 ) -> str:
     steps = _steps(final.global_step)
-    if config.machines == 1:
-        return f"the training has finished after {steps}"
-    if is_alone:
+    if is_alone or config.machines == 1:
         return f"machine {final.name} has the final model, after {steps}"
     if len(holders) == config.machines:
         have_same_steps = all(status.global_step == final.global_step for status in holders)

@@ -1,4 +1,4 @@
-"""Says whether shared steps are exact, rounded or local, and what the other choice would cost."""
+"""Says whether shared steps are exact, quantized or local, and what the other choice would cost."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _WORTH_SAYING_SECONDS: Final = 0.05
 _GRAVE: Final = (Cause.UNEQUAL_CHOICES, Cause.UNEQUAL_ENDS)
 _VERDICTS: Final[dict[Fidelity, str]] = {
     "exact": "It matches single-machine training, except for float error, running statistics and random numbers",
-    "rounded": "The gradients were rounded; --strategy allreduce keeps them exact",
+    "rounded": "It stays close to single-machine training, with quantized gradients (--strategy allreduce is exact)",
     "unchecked": "It may differ from single-machine training",
     "deviation": "It differs from single-machine training",
     "local steps": "It differs from single-machine training",
@@ -32,7 +32,7 @@ def describe_sync_mode(state: RunState, config: RunConfig) -> str:
         line = "they make local steps between exchanges, so the model may end worse than on one machine"
         return line + since(own.obstacle) + _offer_all_reduce(state)
     when = f"once in {state.sharing.cycle_length} steps" if state.sharing.has_turns else "in each step"
-    how = f"their gradients {when}, rounded to {own.bits} bits" if own.rounds else f"their exact gradients {when}"
+    how = f"their gradients {when}, quantized to {own.bits} bits" if own.rounds else f"their exact gradients {when}"
     slices = ", apart from what slices change," if own.slices_unknown_loss else ""
     if own.local_steps or own.deviation or state.sharing.turns_since or (own.rounded_steps and not own.rounds):
         return f"they all-reduce {how}"
@@ -52,11 +52,21 @@ def summarize_sync_mode(state: RunState, config: RunConfig) -> str:
     return "all-reduce the gradients"  # Their bits may still change, so only the last lines speak of them.
 
 
-def summarize_model(state: RunState, config: RunConfig) -> str:
-    """Return the gist of :func:`describe_model` as a sentence, without the reasons."""
-    fidelity = judge_model(state, config)
-    is_also_rounded = fidelity != "rounded" and bool(state.all_reduce.rounded_steps)
-    return _VERDICTS[fidelity] + ", and gradients were rounded" * is_also_rounded
+def summarize_model(state: RunState, config: RunConfig, *, has_all_data: bool = True, explains: bool = False) -> str:
+    """Return the gist of :func:`describe_model` as a sentence."""
+    fidelity = judge_model(state, config) if has_all_data else "deviation"
+    verdict = _VERDICTS[fidelity]
+    if state.use.trainer is not None and state.use.is_undivided:
+        verdict = verdict.partition("single-machine")[0] + "the script running alone"
+    if fidelity != "rounded" and state.all_reduce.rounded_steps:
+        verdict += ", and gradients were quantized"
+    reasons = _explain_deviations(state) if explains else ""
+    return f"{verdict}: {reasons}" if reasons else verdict
+
+
+def _explain_deviations(state: RunState) -> str:
+    found = dict.fromkeys((find_deviation(state), state.all_reduce.deviation))
+    return "; also, ".join(explain(one) for one in found if one is not None)
 
 
 def judge_model(state: RunState, config: RunConfig) -> Fidelity:
@@ -93,7 +103,7 @@ def describe_model(state: RunState, config: RunConfig) -> str:
         after = f" after step {own.until:,}" if own.until else ""
         return f"they made local steps{after}, {differs}"
     counts = [f"to {bits} bits in {count:,}" for bits, count in sorted(own.rounded_steps.items())]
-    how = f"gradients, rounded {' and '.join(counts)} of the steps" if counts else "exact gradients in each step"
+    how = f"gradients, quantized {' and '.join(counts)} of the steps" if counts else "exact gradients in each step"
     if state.sharing.turns_since and not counts:
         how = "exact gradients"
     elif state.use.trainer is not None and not counts:
@@ -101,8 +111,7 @@ def describe_model(state: RunState, config: RunConfig) -> str:
     if deviation := find_deviation(state):
         degree = "is not" if deviation.cause in (*_GRAVE, Cause.TOOK_TURNS) else "is not quite"
         degree = "may not be" if deviation.is_doubt else degree
-        reasons = "; also, ".join(explain(x) for x in dict.fromkeys((deviation, own.deviation)) if x is not None)
-        return f"they all-reduced their {how}, but the model {degree} that of one machine: {reasons}"
+        return f"they all-reduced their {how}, but the model {degree} that of one machine: {_explain_deviations(state)}"
     offer = _offer_exact(state) if counts else _offer_rounding(state)
     if own.slices_unknown_loss:
         return (
@@ -112,10 +121,10 @@ def describe_model(state: RunState, config: RunConfig) -> str:
     if state.sharing.has_own_loop:
         offer = f", unless the loop decides by its training loss or by samples that it counts{offer}"
     if counts:
-        return f"they all-reduced their {how}, so the training is that of one machine with rounded gradients{offer}"
+        return f"they all-reduced their {how}, so the run is that of one machine with quantized gradients{offer}"
     return (
-        f"they all-reduced their {how}, so the model is that of one machine, apart from rounding, running statistics "
-        f"and random numbers{offer}"
+        f"they all-reduced their {how}, so the model is that of one machine, apart from float error, running "
+        f"statistics and random numbers{offer}"
     )
 
 
@@ -140,7 +149,7 @@ def _offer_all_reduce(state: RunState) -> str:
 
 
 def _offer_exact(state: RunState) -> str:
-    """The estimate takes all time for that of the link, also that of rounding."""
+    """The estimate takes all time for that of the link, also that of quantization."""
     own = state.all_reduce
     more = own.seconds[EXACT] - own.seconds[own.bits] if own.bits in own.seconds else 0.0
     cost = f", and adds up to {_describe_seconds(more, state)}" if more >= 0.001 else ""
@@ -152,4 +161,4 @@ def _offer_rounding(state: RunState) -> str:
     less = own.seconds[EXACT] - own.seconds[LEAST_BITS] if own.seconds else 0.0
     if less < _WORTH_SAYING_SECONDS:
         return ""
-    return f". {_name_option(LEAST_BITS, state)} rounds them, and saves up to {_describe_seconds(less, state)}"
+    return f". {_name_option(LEAST_BITS, state)} quantizes them, and saves up to {_describe_seconds(less, state)}"

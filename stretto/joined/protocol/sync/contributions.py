@@ -195,7 +195,7 @@ def find_denominator(offers: Offers) -> float:
 def unchecked_suspect(machine: int, finding: str) -> Disagreement:
     """Return the error for gradients that no other machine has recomputed. So the script itself may be the cause."""
     return Disagreement(
-        f"the training seems to diverge: its gradients were {finding}. The run stops before its good checkpoints are "
+        f"the run seems to diverge: its gradients were {finding}. The run stops before its good checkpoints are "
         "replaced. Try a lower learning rate, clipping, or a more stable loss. If the script does not diverge alone, "
         f"resume on other machines than machine {machine}, which had those samples"
     )
