@@ -34,7 +34,7 @@ from stretto.transport.secret import new_secret
 MACHINE_MODULE: Final = "stretto.joined.machine"
 _OPTION_NAMES: Final = {"trusts_data": "trust_data", "last_step": "steps", "divides_schedule": "divide_schedule"}
 STOP_NOTICE: Final = "stopping; the command gets the signal, and only what it saves is kept (stop again to kill it)"
-SAVE_NOTICE: Final = "saving and stopping (a further Ctrl-C would kill the script at once)"
+SAVE_NOTICE: Final = "saving and stopping (Ctrl-C would now kill the script at once)"
 
 
 def encode(launch: Launch) -> str:

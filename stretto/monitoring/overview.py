@@ -131,7 +131,7 @@ class Overview(Struct, frozen=True, kw_only=True):
     def describe_speedup(self) -> str:
         if self.speedup is None:
             return ""
-        fastest = "one of the machines that share this computer" if self.is_imitated else "the fastest machine alone"
+        fastest = "one of these copies alone" if self.is_imitated else "the fastest machine alone"
         text = f"about {self.speedup:.1f} times as fast as {fastest}" + " since the run resumed" * self.is_resumed
         if not self.shares_steps and (self.last_step or self.trained is None):
             return f"{text}, counted in samples: each script makes all its steps"

@@ -138,8 +138,8 @@ class _Search:
             return None
         former, save = max(found, key=lambda one: (self._is_from_here(one[0].known), one[1]))
         say(
-            f"{former.display_name} was interrupted, and continues: {save}. To start anew instead, press Ctrl-C and "
-            "repeat the command"
+            f"{former.display_name} was interrupted, and continues: {save}. After Ctrl-C, the same command would "
+            "start anew"
         )
         if others := [other.display_name for other, _ in found if other is not former]:
             say(f"also interrupted, and left for another job or for --resume-from: {', '.join(others)}")

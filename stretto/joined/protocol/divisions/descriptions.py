@@ -9,9 +9,9 @@ from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.status import Report
 
 _LONG_WARM_UP: Final = 0.2
-_ESTIMATES: Final = "The loop's training metrics are estimates, so do not decide by them"
+_ESTIMATES: Final = "The loop's training metrics are estimates, so decide only by its evaluations"
 TURNS_CAVEAT: Final = (
-    "The model gets fewer and larger updates than alone, and the loop's training metrics are estimates"
+    "Each update combines several batches, so there are fewer than alone. The loop's training metrics are estimates"
 )
 
 
