@@ -543,11 +543,7 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
     launch = replace(launch, machines=machines, shares=_parse_shares(given["share"], machines))
     _check_division(launch, given)
     destination = _find_destination(launch, given["fetch_to"])
-    former = on_hosts.find_former_run(
-        launch, hosts, given["ssh"], resumes=given["resume"], name=given["resume_from"] or ""
-    )
-    if former is not None and given["resume"] and not given["resume_from"] and on_hosts.is_unfinished(former):
-        unfinished.check_resumed(former, launch)
+    former, name = _find_former_run(launch, hosts, given)
     if former is not None and former.outcome is None:
         return _return_to(former, launch, given)
     if former is not None and former.outcome is not None and on_hosts.is_awaited(former, launch):
@@ -556,7 +552,7 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
             say("nothing was trained now, since this command had finished before. To train again, repeat it")
             return former.outcome.exit_code
     if given["resume"]:
-        launch = _resume_on_hosts(former, launch, given["resume_from"] or "")
+        launch = _resume_on_hosts(former, launch, name)
     may_continue = machines == 1 and not given["resume"]
     if may_continue:
         needed = (former.name, *former.job.resumes) if former is not None else ()
@@ -586,6 +582,17 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
         RunFolder(former.name, None).save(former)  # (only now it is certain that a lost run has a successor)
     mention_old_backups(but=(*needed, *planned.job.resumes))
     return _follow(planned, given, is_new=True)
+
+
+def _find_former_run(launch: Launch, hosts: Sequence[Host], given: dict[str, Any]) -> tuple[Run | None, str]:
+    """Returns the last run that this machine knows, and the name to look for in the bucket without one."""
+    name = given["resume_from"] or ""
+    former = on_hosts.find_former_run(launch, hosts, given["ssh"], resumes=given["resume"], name=name)
+    if given["resume"] and (later := unfinished.find_later_start(former, launch)):
+        return None, later
+    if former is not None and given["resume"] and not name and on_hosts.is_unfinished(former):
+        unfinished.check_resumed(former, launch)
+    return former, name
 
 
 def _prepare_one_host(run: Run, destination: Path | None, given: dict[str, Any]) -> Run:

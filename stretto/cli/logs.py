@@ -11,7 +11,7 @@ from stretto.errors import NetworkError
 from stretto.launch.hosts import launcher
 from stretto.launch.hosts.client import RunClient
 from stretto.launch.hosts.run import Run
-from stretto.launch.hosts.run_folder import Line
+from stretto.launch.hosts.run_folder import Line, known_runs
 from stretto.launch.output import print_line
 
 
@@ -20,13 +20,16 @@ from stretto.launch.output import print_line
 @click.option("--follow", "-f", is_flag=True, help="Keep printing until the run ends. Ctrl-C does not stop the run.")
 @_runs_on_hosts.finding_options
 def logs(run: str | None, follow: bool, hosts: str | None, ssh: str | None) -> None:
-    """Print the output of RUN from all its hosts, in chronological order.
+    """Print the output of RUN from all its hosts, in chronological order, with that of its earlier starts.
 
     RUN is part of the name of a run on several machines. The default is the newest, but one that runs goes first.
     """
-    with RunClient(launcher.find_run(run, hosts, ssh, prefers_running=True), ssh, stream="output.log") as client:
-        lines = sorted(client.catch_up(), key=lambda one: Line.parse(one[1]).time or "never")
-        printed = _print(client.run, lines)
+    found = launcher.find_run(run, hosts, ssh, prefers_running=True)
+    for earlier in (one for one in reversed(known_runs()) if one.name in found.job.resumes):
+        with RunClient(earlier, ssh, stream="output.log", waits_for_all=False) as client:
+            _print(client.run, _in_order(client.catch_up()))
+    with RunClient(found, ssh, stream="output.log") as client:
+        printed = _print(client.run, _in_order(client.catch_up()))
         if len(client.errors) == len(client.contacts):
             raise NetworkError(". ".join(map(str, client.errors.values())))
         for error in client.errors.values():
@@ -38,6 +41,10 @@ def logs(run: str | None, follow: bool, hosts: str | None, ssh: str | None) -> N
         for text in () if printed.issuperset(cause) else cause:  # (its host may be gone)
             print_line(text, False)
         print_line(f"stretto: {client.run.display_name} {launcher.describe_outcome(client.run)}", False)
+
+
+def _in_order(lines: list[tuple[int, str]]) -> list[tuple[int, str]]:
+    return sorted(lines, key=lambda one: Line.parse(one[1]).time or "never")
 
 
 def _print(run: Run, lines: list[tuple[int, str]]) -> set[str]:

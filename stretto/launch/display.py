@@ -19,6 +19,7 @@ from stretto.launch.process_poller import LineHandler
 _REMEMBERED: Final = 1000
 _SAME_EVENT_SECONDS: Final = 60.0
 _TRACEBACK: Final = re.compile(r"Traceback.{0,20}\(most recent call last\)")
+_RANK: Final = re.compile(r"\[rank\d+\]: ")
 _ERASE: Final = "\r\x1b[K"
 _CONTROL: Final = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]|[\x00-\x1f]")
 
@@ -82,12 +83,13 @@ class Display:
 
     def _is_repeated(self, kind: str, line: str) -> bool:
         """Return whether another machine has said the same. Tracebacks stay whole, though they share their frames."""
-        speaker, separator, text = line.partition("| ")
+        speaker, separator, text = _RANK.sub("", line, count=1).partition("| ")
         is_in_traceback = speaker in self._in_traceback or _TRACEBACK.search(text) is not None
         self._in_traceback.discard(speaker)
         if is_in_traceback and (_TRACEBACK.search(text) or text.startswith(" ")):
             self._in_traceback.add(speaker)
-        if is_in_traceback or not (separator and speaker.isdigit()):
+        is_of_its_machine = kind != "common" and text.startswith("stretto: ")
+        if is_in_traceback or is_of_its_machine or not (separator and speaker.isdigit()):
             return False
         if len(self._first_speakers) > _REMEMBERED:
             del self._first_speakers[next(iter(self._first_speakers))]

@@ -30,7 +30,7 @@ _RANK: Final = re.compile(r"\[rank\d+\]: ")
 """What ``torch.distributed`` puts before each line of a traceback."""
 _LIBRARIES: Final = (str(Path(__file__).parents[1]), *(sysconfig.get_path(name) for name in ("stdlib", "purelib")))
 _INTERRUPTION: Final = re.compile(
-    r"KeyboardInterrupt|[\w.]*SignalException|Exception ignored in|During handling of the|The above exception was"
+    r"$|KeyboardInterrupt:? *$|[\w.]*SignalException|Exception ignored in|During handling of the|The above exception"
 )
 _OWN_ERROR: Final = "stretto.errors."
 
@@ -189,9 +189,9 @@ class StopFilter:
 
     def mark(self, line: str, prefix: str) -> str:
         text = _RANK.sub("", line.removeprefix(prefix), count=1)
-        is_frame = _TRACEBACK in text or (self._is_in_traceback and text[:1] in ("", " "))
-        self._is_in_traceback |= is_frame  # (the tracebacks of several ranks and workers are interleaved)
-        if message_of(line) is not None or not (is_frame or _INTERRUPTION.match(text)):
+        begins = _TRACEBACK in text or _FRAME.match(text) is not None  # (those of several ranks are interleaved)
+        self._is_in_traceback = begins or (self._is_in_traceback and text.startswith(" "))
+        if message_of(line) is not None or not (self._is_in_traceback or _INTERRUPTION.match(text)):
             return line
         detail = MessageLine(line)
         detail.message = Detail(text)

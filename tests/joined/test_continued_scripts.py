@@ -1,11 +1,14 @@
 """What one machine does when its job is repeated, in the cases that the generated trainings do not have."""
 
+import json
 import os
 import re
+import shutil
 import time
+from base64 import b64decode, b64encode
 
 import pytest
-from stopped_jobs import Stop
+from stopped_jobs import Stop, read_folder
 from stopped_jobs import jobs as jobs
 from stopped_jobs import real_pace_jobs as real_pace_jobs
 from test_parked_weights import large_model as large_model
@@ -270,6 +273,78 @@ def test_a_framework_gets_back(jobs, changes, stop):
     training = jobs(**changes)
     training.finish(stop)
     assert is_as_alone(training)
+
+
+def test_a_stop_in_a_replay_keeps_the_save(jobs):
+    training = jobs(loop="lightning", habits=("norm",), epochs=3, samples=125)
+    training.finish(Stop(30 / 47), Stop(18 / 47))
+    assert is_as_alone(training)
+
+
+def test_a_backup_whose_dated_folder_is_of_a_later_start_than_its_save_leaves_one_folder(jobs):
+    training = jobs(folder="dated", habits=("open log", "rotates"))
+    training.run(Stop(0.6))
+    (folder,) = (training.project / "out").iterdir()
+    later = f"run-{time.time_ns()}".encode()
+    for manifest in (training.top / "bucket").glob("*/*.json"):
+        backup = json.loads(manifest.read_text())
+        for entry in backup["output"]:
+            entry["path"] = b64encode(b64decode(entry["path"]).replace(folder.name.encode(), later)).decode()
+        manifest.write_text(json.dumps(backup))
+    shutil.rmtree(training.disk)
+    training.finish()
+    assert is_as_alone(training)
+
+
+def test_a_trainer_has_one_folder_of_events(jobs):
+    pytest.importorskip("torch.utils.tensorboard")
+    source = """
+        import transformers
+        class Model(nn.Linear):
+            def forward(self, x):
+                return {"loss": super().forward(x).square().mean()}
+        class Moments(transformers.TrainerCallback):
+            def on_step_end(self, *_, **__):
+                pass_moment()
+        torch.manual_seed(0)
+        os.environ["TENSORBOARD_LOGGING_DIR"] = f"out/run-{time.time_ns()}"
+        arguments = transformers.TrainingArguments(
+            "out", report_to="tensorboard", max_steps=40, logging_steps=5, save_strategy="no", use_cpu=True
+        )
+        data = [{"x": x} for x in torch.randn(320, 4)]
+        transformers.Trainer(Model(4, 1), arguments, train_dataset=data, callbacks=[Moments()]).train()
+        Path("out/done").write_text(100 * "done")
+    """
+    training = jobs(source=source, loop="trainer")
+    training.finish(Stop(0.6))
+    alone, joined = (read_folder(top / "out") for top in (training.top / "alone", training.project))
+    assert {name: [row[0] for row in rows] for name, rows in joined.items()} == {
+        name: [row[0] for row in rows] for name, rows in alone.items()
+    }
+
+
+def test_a_replay_gives_a_script_tensors_whose_type_has_the_usual_name(jobs):
+    training = jobs(source=LOOP + "    assert 'torch.Tensor' in str(type(loss))")
+    training.finish(Stop(0.6))
+    assert is_as_alone(training) and "Traceback" not in training.said
+
+
+def test_lightning_can_pickle_its_trainer_into_a_checkpoint(jobs):
+    source = """
+        import lightning, pickle
+        class Model(lightning.LightningModule):
+            def __init__(self):
+                super().__init__()
+                self.layer = nn.Linear(4, 1)
+            def training_step(self, batch):
+                pickle.dumps(self.trainer.fit_loop._combined_loader)
+                return self.layer(batch).square().mean()
+            def configure_optimizers(self):
+                return torch.optim.SGD(self.parameters(), 0.1)
+        trainer = lightning.Trainer(max_epochs=2, logger=False, enable_checkpointing=False, accelerator="cpu")
+        trainer.fit(Model(), torch.utils.data.DataLoader(torch.randn(40, 4), 4))
+    """
+    assert jobs(source=source, loop="lightning", has_output=False).run() == 0
 
 
 def test_a_log_that_gets_its_first_row_after_the_save_has_it_once(jobs):

@@ -97,7 +97,7 @@ def test_a_run_can_be_continued_after_its_command_was_repeated_without_resume(jo
     assert "--resume-from run-0" in join(f"{way} -- sh")
     stop()
     join(f"{way} --resume-from=run-9 -- sh", is_refused=True)
-    assert "continues run-0" in join(f"{way} --resume-from=run-0 -- sh")
+    assert "run-0 continues" in join(f"{way} --resume-from=run-0 -- sh")
 
 
 def test_a_resume_with_another_command_says_so(join):
@@ -211,9 +211,9 @@ def test_after_a_forgotten_resume_the_user_chooses_once_which_run_continues(join
         back_up(step)
     stop()
     assert "but run-0 has a backup of step 20" in join(f"{lost} --resume -- sh", is_refused=True)
-    assert f"continues {chosen}" in join(f"{lost} --resume-from={chosen} -- sh")
+    assert f"{chosen} continues" in join(f"{lost} --resume-from={chosen} -- sh")
     stop()
-    assert "continues run-2" in join(f"{lost} --resume -- sh")
+    assert "run-2 continues" in join(f"{lost} --resume -- sh")
 
 
 def test_a_new_run_that_has_overtaken_the_lost_one_is_resumed(join, lost):
@@ -221,13 +221,13 @@ def test_a_new_run_that_has_overtaken_the_lost_one_is_resumed(join, lost):
     back_up(21)
     stop()
     said = join(f"{lost} --resume -- sh")
-    assert "continues run-1" in said and "run-0 has a backup of step 20" in said
+    assert "run-1 continues" in said and "run-0 has a backup of step 20" in said
 
 
 def test_a_lost_run_with_other_options_does_not_hold_up_a_resume(join, lost):
     join(f"{lost} --lr-factor=2 -- sh")
     stop()
-    assert "continues run-1" in join(f"{lost} --lr-factor=2 --resume -- sh")
+    assert "run-1 continues" in join(f"{lost} --lr-factor=2 --resume -- sh")
 
 
 def test_the_same_command_in_another_folder_is_another_training(join, monkeypatch):
@@ -319,3 +319,13 @@ def test_the_status_of_a_run_without_hosts_says_how_to_resume(join, monkeypatch,
     with pytest.raises(SystemExit):
         main(["status"])
     assert "new --hosts and with --resume-from run-0" in capfd.readouterr().out
+
+
+@WAYS
+def test_the_name_of_a_run_means_its_latest_start_also_if_another_machine_has_made_that(join, way, tmp_path):
+    join(line := f"{way} --backup=file://{tmp_path}/bucket -- sh")
+    stop()
+    later = replace(launch_of(known_runs()[0]), resumes=("run-0",))
+    write_backup(BackupStore(f"{later.bucket}/run-7"), "run-7", later, 50)
+    assert "run-0 continues" in join(f"--resume-from=run-0 {line}")
+    assert known_runs()[0].job.resumes == ("run-7", "run-0")

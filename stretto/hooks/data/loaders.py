@@ -320,9 +320,11 @@ class _Batches:
     def __len__(self) -> int:
         return len(self._own_iterator())
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """PyTorch's iterators cannot be copied. So Lightning saves None for them, but would not know this one."""
+        return type(None), ()
+
     def __getattr__(self, name: str) -> Any:
-        if "_batches" not in vars(self):  # while it is copied
-            raise AttributeError(name)
         return getattr(self._own_iterator(), name)
 
     def _own_iterator(self) -> Any:

@@ -120,6 +120,9 @@ class RunFiles:
         journal = self._journal
         journal.refresh()
         copies = {path: self._archive(path, _copy) for path in self._list_changed_by_others()}
+        for former, path in () if journal.written else _find_renamed(self._read(described), added).items():
+            journal.add("renamed", former, str(path))
+        journal.refresh()
         saved = self._read(described)
         for path in () if journal.written else added:  # (this is another disk, and the backup is later than the save)
             if path not in saved and path.lstat().st_mtime > saved_at:
@@ -369,6 +372,21 @@ class _Names:
         return path
 
 
+def _find_renamed(saved: Mapping[Path, SavedFile], present: Collection[Path]) -> dict[Path, Path]:
+    """Return the names that a later start has given to saved files, if its journal is lost. Their contents tell."""
+    unknown: dict[str, list[Path]] = {}
+    for path in (path for path in present if path not in saved):
+        unknown.setdefault(mask(str(path)), []).append(path)
+    names = _Names({}, {})
+    for path, one in saved.items():
+        if one.size > 0 and not os.path.lexists(path):
+            grown = replace(one, is_stream=one.is_stream or one.size <= MAX_SETTINGS_BYTES)
+            for other in [other for other in unknown.get(mask(str(path)), ()) if _has(other, grown)][:1]:
+                pairs = zip((path, *path.parents), (other, *other.parents), strict=True)
+                names.moved |= {old: new for old, new in pairs if old.name != new.name and not os.path.lexists(old)}
+    return {path: names.translate(path) for path in saved if names.translate(path) != path}
+
+
 def find_replaced_version(journals: Iterable[Path], path: Path, described: Mapping[str, Any]) -> Path | None:
     """Return the kept copy of a small file, if the script has written that anew since it was described."""
     saved = replace(SavedFile(**described), is_stream=True)
@@ -395,7 +413,7 @@ def _has(path: Path, saved: SavedFile) -> bool:
     """A log may have grown since."""
     with suppress(OSError):
         size = path.lstat().st_size
-        fits = size == saved.size or (saved.is_stream and size > saved.size)
+        fits = size == saved.size or (saved.is_stream and size > saved.size and not path.is_symlink())
         return fits and (path.is_symlink() or sample_digest(path, saved.size) == saved.digest)
     return False
 

@@ -65,7 +65,7 @@ class LoneResults:
     def _check(self, module: nn.Module, result: Any) -> None:
         others = [x for x in leaves(result) if not (x is None or isinstance(x, torch.Tensor) or is_cache(x))]
         if others or not (list_tensors(result) and can_imitate([x.detach() for x in list_tensors(result)])):
-            kind = type(others[0]).__name__ if others else "tensor of a special kind"
+            kind = f"value of type {type(others[0]).__name__}" if others else "tensor of a special kind"
             self._resumption.warn_of_slow_replay(
                 f"compute {type(module).__name__} for all finished steps, because that returns a {kind}",
                 "Let it return only plain tensors",

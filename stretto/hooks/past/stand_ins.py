@@ -21,7 +21,14 @@ SMALL: Final = 1 << 14
 """With up to so many elements, an operation takes less time than the search for its example."""
 
 
-class StandIn(Tensor):
+class _NamedAsTensor(type(Tensor)):  # type: ignore[misc]
+    """Some scripts look for ``"torch"`` in ``str(type(x))``."""
+
+    def __repr__(cls) -> str:
+        return repr(Tensor)
+
+
+class StandIn(Tensor, metaclass=_NamedAsTensor):
     """The class of a tensor whose values are wrong. Whatever the script does with one goes to ``on_function``."""
 
     on_function: ClassVar[Callable[..., Any]]

@@ -178,7 +178,7 @@ class SavedFiles:
         wrong = list(filter(self._is_wrong, self._wrong)) if os.getpid() == self._pid else []
         if lost := [path for path in wrong if not path.exists()]:
             if all(any(map(is_checkpoint_name, path.parts)) for path in lost):  # (the script may have dropped them)
-                logger.info(f"the backup had no copy of the earlier checkpoint {_name(lost)}")
+                logger.info(f"the backup had no copy of the checkpoint {_name(lost)}")
             else:
                 logger.warning(f"{_name(lost)} got lost with an earlier machine. {_ADVICE}")
                 self._on_wrong_read("")

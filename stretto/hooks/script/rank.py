@@ -432,7 +432,9 @@ class Rank:
         self.own_state.after_step(is_repeating=self._data.is_repeating)
         points.AFTER_UPDATE.fire()
         self.leader.signals.watch(self._connection)
-        if controller.training.is_alone and self._connection.is_save_due(controller.counter.global_step):
+        step = controller.counter.global_step
+        has_trained = not controller.orders.fast_forwards(step)  # (until then, the script lacks some of the last save)
+        if controller.training.is_alone and has_trained and self._connection.is_save_due(step):
             controller.syncs.request_sync()
         if controller.syncs.is_due:
             self._sync(self._model)

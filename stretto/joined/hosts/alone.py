@@ -25,13 +25,14 @@ from stretto.joined.backup.reporting import AT_HOME, find_at_home
 from stretto.joined.backup.store import BackupStore, hash_command
 from stretto.joined.backup.upkeep import has_finished
 from stretto.joined.hosts import unfinished
-from stretto.joined.hosts.on_hosts import is_running, is_unfinished
+from stretto.joined.hosts.on_hosts import is_unfinished
 from stretto.joined.launch import Launch
 from stretto.joined.launcher import is_same_training, launch_of, say
 from stretto.joined.result.calls import Hosts
 from stretto.joined.result.remote import AskWorth
 from stretto.joined.saved.header import Worth, read_header
 from stretto.launch.hosts.folders import place_of
+from stretto.launch.hosts.launcher import is_running
 from stretto.launch.hosts.run import Outcome, Run, display_name_of
 from stretto.launch.hosts.run_folder import RunFolder, known_runs
 from stretto.launch.hosts.script_files import changed_files

@@ -290,6 +290,8 @@ def _choose_place(request: Request, former: _Place | None) -> _Place:
         answer = _find_run(request.invitation, waits=not can_return and request.index != 0)
         if answer is not None:
             return _enter(request, former, *answer)
+    if former is not None and request.resumes and (later := unfinished.find_later_start(former.run, request.launch)):
+        return _begin(request, resuming_from_bucket(request.launch, later), former.run)
     if former is not None and request.resumes and not request.run_name and request.chooses_options:
         unfinished.check_resumed(former.run, request.launch)
     if former is not None and can_return:

@@ -18,7 +18,7 @@ from stretto.joined.result import collecting
 from stretto.joined.result.records import load_ticket
 from stretto.launch.hosts.client import RunClient
 from stretto.launch.hosts.folders import place_of
-from stretto.launch.hosts.launcher import describe_outcome
+from stretto.launch.hosts.launcher import describe_outcome, has_supervisor
 from stretto.launch.hosts.run import Host, Outcome, Run
 from stretto.launch.hosts.run_folder import RunFolder, known_runs
 from stretto.launch.hosts.script_files import changed_files
@@ -72,21 +72,10 @@ def _end_if_lost(run: Run, hosts: Sequence[Host], command: str | None) -> Run:
         client.catch_up()
     run = client.run
     answering = {place_of(run.hosts[index]) for index, contact in client.contacts.items() if contact.is_current}
-    if run.outcome is not None or _has_supervisor(client) or answering.issuperset(map(place_of, hosts)):
+    if run.outcome is not None or has_supervisor(client) or answering.issuperset(map(place_of, hosts)):
         return run
     outcome = Outcome(kind="stopped", exit_code=128 + signal.SIGTERM, wall=time.time(), reason="its hosts were lost")
     return replace(run, outcome=outcome)
-
-
-def is_running(run: Run, command: str | None) -> bool:
-    """Return whether a host answers that it takes part in this run."""
-    with RunClient(run, command, waits_for_all=False) as client:
-        client.catch_up()
-    return _has_supervisor(client)
-
-
-def _has_supervisor(client: RunClient) -> bool:
-    return any(contact.is_running and not contact.has_left for contact in client.contacts.values())
 
 
 def can_resume(run: Run) -> bool:

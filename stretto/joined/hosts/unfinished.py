@@ -72,6 +72,14 @@ def mention_before_new_run(launch: Launch) -> tuple[str, ...]:
     return tuple(name for work in found for name in (work.run, *work.launch.resumes))
 
 
+def find_later_start(last: Run | None, launch: Launch) -> str:
+    """Return the start that has continued a run on another machine, as the bucket shows; empty if there is none."""
+    if last is None or not launch.bucket:
+        return ""
+    search = _Search(replace(launch, command=last.job.command))
+    return next((work.run for work in search.find_unfinished() if last.name in work.launch.resumes), "")
+
+
 def check_resumed(last: Run, launch: Launch) -> None:
     """Call it before a plain ``--resume`` takes the last run, which may have begun only because that was forgotten.
 

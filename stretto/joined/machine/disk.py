@@ -160,7 +160,7 @@ class ThisDisk(Disk):
         if not self._is_training and self._changing.acquire(timeout=HOLD_SECONDS):  # (it may be in its first round)
             self._changing.release()
         script = self._host.script
-        if script is None or self._saver is None or not self._can_ask_for_round:
+        if script is None or self._saver is None or not self._can_ask_for_round or script.is_rewound:
             return
         begun = time.monotonic()
         falls_back_at = begun + _PATIENT_SECONDS
@@ -557,9 +557,13 @@ class ThisDisk(Disk):
     def locate_files(self, final: Status) -> str:
         if self._folder is not None and not self._launch.is_invited:
             return ""  # The launcher fetches them, and says where they are.
-        folder = Path(final.folder, folder_of(self._launch, final.machine or 0) if self._launch.output else "")
-        is_here = self._folder is None or final.label == self._group.label
-        return f"Its files are in {folder}" + ("" if is_here else f" on machine {final.name}")
+        launch = self._launch
+        where = "" if self._folder is None or final.label == self._group.label else f" on machine {final.name}"
+        if not launch.output:
+            return f"Its files are where the script has saved them; it has run in {final.folder}{where}"
+        if where and launch.is_home:  # (it has fetched them)
+            return f"Its files are in {folder_of(launch, self._machine or 0).absolute()}"
+        return f"Its files are in {Path(final.folder, folder_of(launch, final.machine or 0))}{where}"
 
     def deliver(self, holders: Sequence[Status], machine: int | None, state: RunState) -> bool:
         is_spare = state.use.trainer not in (None, machine)

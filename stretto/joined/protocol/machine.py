@@ -171,9 +171,13 @@ class Machine:
             self._host.remove_mark()
             self._close_script()
 
+    @property
+    def _speaks(self) -> bool:
+        """Where the user sees the output of all machines, the oldest one says what concerns the whole run."""
+        return self._host.speaks_for_all or self._group.labels[0] == self._group.label
+
     def _say(self, message: UserMessage | str) -> None:
-        """Say what concerns the whole run. Where the user sees the output of all machines, the oldest one speaks."""
-        if self._host.speaks_for_all or self._group.labels[0] == self._group.label:
+        if self._speaks:
             self._host.say(Detail(str(message)) if self.is_stopping else message)  # (a stop is no loss of machines)
 
     def _join(self) -> None:
@@ -552,20 +556,26 @@ class Machine:
         final = attendance.find_final(statuses, self.state)
         if final is not None:
             equal_inputs.check(self.state.inputs)
-        for line in self._summarize(statuses, final):
+        lines, result = self._summarize(statuses, final)
+        for line in lines:
             self._say(line)
         own = next(status for status in statuses if status.label == self._group.label)
         if own.state in RUNNING:
             self._host.say(Detail(f"the command of machine {own.name} is ended, because the run is over"))
         if final is not None:
-            return self._deliver(statuses, own, final)
+            speaks = self._speaks  # (afterward, machines leave)
+            code = self._deliver(statuses, own, final)
+            if speaks:
+                self._host.say(result)
+            return code
         if own.state in RUNNING or attendance.has_ended_early(own, self.state):
             return ScriptFailed.exit_code
         if self.state.use.is_spare(own.machine):
             return max(status.exit_code for status in statuses) or ScriptFailed.exit_code
         return own.exit_code if own.state == "failed" else 0
 
-    def _summarize(self, statuses: Sequence[Status], final: Status | None) -> Sequence[Detail | str]:
+    def _summarize(self, statuses: Sequence[Status], final: Status | None) -> tuple[Sequence[Detail | str], str]:
+        """Return the last lines, and the result, which follows when the files have been delivered."""
         config = self._weights.config
         state = attendance.compare_ends(statuses, self.state)
         tally = division_of(config).tally(statuses, state)
@@ -574,18 +584,20 @@ class Machine:
         texts = [*map(str, (account, *remarks))]
         if final is None:
             self._progress.fail(texts)
-            return texts
+            return texts, ""
         included = apply(state, events.LedgerUpdated((final.state_of_script or state).data))
         harm = warn_of_harm(tally, state, config)
         speedup = self._progress.finish(statuses, included, config, texts, harm)
         has_all_data = is_complete(tally, state)
         is_news = self._notices.is_news(find_deviation(state))
-        verdict = summarize_model(state, config, has_all_data=has_all_data, explains=is_news and has_all_data)
+        verdict = summarize_model(
+            state, config, has_all_data=has_all_data, has_false_past=final.has_false_past, explains=is_news
+        )
         advice = self._progress.advice_for_speed
         lines = [Detail(account) if has_all_data else account, *remarks]
         if harm or advice:
             lines.append(harm or Detail(advice))
-        return [*lines, describe_result(final, speedup, verdict, self._disk.locate_files(final))]
+        return lines, describe_result(final, speedup, verdict, self._disk.locate_files(final))
 
     def _deliver(self, statuses: Sequence[Status], own: Status, final: Status) -> int:
         """Return the exit code. A failure of the script counts, unless the final model has all that it had trained."""

@@ -213,11 +213,14 @@ def find_run(
     found = [run for run in runs if run.is_called(name or "")]
     continued = {former for run in found for former in run.job.resumes}
     found = [run for run in found if run.name not in continued]
-    if prefers_running:
-        found.sort(key=lambda run: not seems_running(run))
+    first = next(filter(seems_running, found), None) if prefers_running else None
+    if first is not None and (first is found[0] or first.is_invited or is_running(first, ssh)):  # (hosts get released)
+        return first
     running = [run for run in found if may_be_running(run)]
     if is_only and len(running) > 1:
-        raise UsageError(f"several runs may be running; name one of {', '.join(run.display_name for run in running)}")
+        names = [run.display_name for run in running]
+        names = names if len(set(names)) == len(names) else [run.name for run in running]
+        raise UsageError(f"several runs may be running; name one of {', '.join(names)}")
     if found:
         return (running if is_only and running else found)[0]
     problem = f"{hosts or 'this machine'} knows no run on hosts{f' named {name!r}' if name else ''}"
@@ -226,6 +229,17 @@ def find_run(
         f"{problem}{known}; start one with stretto join or run --hosts, or ask one of its hosts with --hosts HOST. "
         "For a local run, use stretto watch or stretto report"
     )
+
+
+def is_running(run: Run, ssh: str | None) -> bool:
+    """Return whether a host answers that it takes part in this run."""
+    with RunClient(run, ssh, waits_for_all=False) as client:
+        client.catch_up()
+    return has_supervisor(client)
+
+
+def has_supervisor(client: RunClient) -> bool:
+    return any(contact.is_running and not contact.has_left for contact in client.contacts.values())
 
 
 def start_detached(run: Run, ssh: str | None = None) -> None:

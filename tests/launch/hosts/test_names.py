@@ -37,10 +37,14 @@ def test_the_first_name_means_the_latest_start() -> None:
     assert (found.name, found.display_name) == ("3-third", "1-first")
 
 
-def test_status_prefers_a_running_run_to_a_later_one_that_has_ended() -> None:
+@pytest.mark.parametrize(("answers", "meant"), [(True, "1-long"), (False, "2-broken")])
+def test_status_prefers_a_run_whose_hosts_answer_to_a_later_one_that_has_ended(
+    monkeypatch: pytest.MonkeyPatch, answers: bool, meant: str
+) -> None:
+    monkeypatch.setattr("stretto.launch.hosts.launcher.is_running", lambda *_: answers)
     save("1-long")
     save("2-broken", outcome=ENDED)
-    assert find_run(None, prefers_running=True).name == "1-long" and find_run(None).name == "2-broken"
+    assert find_run(None, prefers_running=True).name == meant and find_run(None).name == "2-broken"
 
 
 def test_an_added_host_gets_the_copy_and_the_installation_that_the_run_began_with(

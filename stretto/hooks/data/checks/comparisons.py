@@ -94,7 +94,7 @@ class Comparisons:
         self._splits[source] = {"size": digest(length_of(dataset))}
         if self._is_trusted:
             return
-        if not source.is_stream and (obstacle := self._probe(source, loader)):
+        if not source.is_stream and (obstacle := self._probe(source, loader)) and self._seat.machines > 1:
             self._say(f"The machines do not compare the samples of a {source.kind}, because {obstacle}.")
         if source not in self._told_apart:  # (other indices into other rows may be the same samples)
             self._splits[source]["split"] = split_digest(dataset)

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
 from numbers import Real
+from pathlib import Path
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -30,6 +31,8 @@ class TrainerCallbacks:
         self._leader = context.rank.leader
         self._untracked = WeakKeyDictionary[Any, None]()
         """The handlers whose trackers have not seen the beginning of their training."""
+        self._event_bytes = WeakKeyDictionary[Any, int]()
+        """What each TensorBoard callback had written when a replay began."""
         self._disabled_run: Any = None
         self._needing_trackers: set[str] = set()
 
@@ -51,6 +54,7 @@ class TrainerCallbacks:
         if not tracks and event == "on_train_begin":
             self._untracked[handler] = None
             self._disable_wandb(handler)
+            self._open_event_files(original, handler, *args, **kwargs)
         control = args[2]
         for callback in [one for one in handler.callbacks if tracks or not _is_tracker(one)]:
             call = partial(original, _with_callbacks(handler, [callback]), event, args[0], state, control, **kwargs)
@@ -104,6 +108,13 @@ class TrainerCallbacks:
         if wandb and wandb.run is None and any(vars(one).get("_wandb") is wandb for one in handler.callbacks):
             self._disabled_run = wandb.init(mode="disabled")
 
+    def _open_event_files(self, call: Callable[..., Any], handler: Any, /, *args: Any, **kwargs: Any) -> None:
+        """A script that trains alone gets the events of its save back, in the dated folder that it has made itself."""
+        boards = [one for one in handler.callbacks if _is_tracker(one) and hasattr(one, "tb_writer")]
+        if self._context.controller.training.is_alone and boards:
+            call(_with_callbacks(handler, boards), "on_train_begin", *args, **kwargs)
+            self._event_bytes.update({one: _count_event_bytes(one) for one in boards if one.tb_writer is not None})
+
     def _take_over(self, call: Callable[..., Any], handler: Any, event: str, *args: Any) -> None:
         """Start the trackers, and give them all that was logged so far."""
         arguments, state, control = args
@@ -113,8 +124,11 @@ class TrainerCallbacks:
             self._disabled_run = None
         if event == "on_train_begin":
             return
-        trackers = _with_callbacks(handler, list(filter(_is_tracker, handler.callbacks)))
-        call(trackers, "on_train_begin", *args)
+        late = [one for one in handler.callbacks if _is_tracker(one) and one not in self._event_bytes]
+        call(_with_callbacks(handler, late), "on_train_begin", *args)
+        early = (one for one in handler.callbacks if one in self._event_bytes)
+        emptied = [one for one in early if self._event_bytes.pop(one) == _count_event_bytes(one)]  # (lost with a disk)
+        trackers = _with_callbacks(handler, late + emptied)
         for entry in state.log_history[: -1 if event == "on_log" else None]:
             logs = dict(entry)
             with assigned(state, "global_step", logs.pop("step", state.global_step)):
@@ -139,6 +153,11 @@ class TrainerCallbacks:
 
 def locate(context: AdapterContext, state: Any) -> str:
     return context.locate(round(state.epoch) if state.epoch and state.epoch % 1 == 0 else None)
+
+
+def _count_event_bytes(callback: Any) -> int:
+    callback.tb_writer.flush()
+    return sum(path.stat().st_size for path in Path(callback.tb_writer.get_logdir()).glob("*tfevents*"))
 
 
 def _call_muted(call: Callable[[], Any], state: Any) -> Any:

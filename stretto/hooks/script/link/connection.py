@@ -195,7 +195,9 @@ class MachineConnection:
         try:
             self._connection.send_bytes(message)
             return decode(self._connection.recv_bytes())
-        except (OSError, EOFError):
+        except (OSError, EOFError, TypeError) as e:
+            if isinstance(e, TypeError) and not self._connection.closed:  # (another thread may have hung up meanwhile)
+                raise
             raise SystemExit(_GONE) from None
 
     def _follow_orders(self, arrival: Message, obey: _Obey) -> Resume | Proceed:

@@ -218,7 +218,8 @@ class Notices:
         state = plan.state
         self._describe_use(before, plan, config)
         if state.use.trainer in plan.admitted:
-            self._say(f"the script replays its finished steps without training, and then trains on after step {state.global_step:,}")
+            step = state.global_step
+            self._say(f"the script replays its finished steps without training, and then trains on after step {step:,}")
             return
         if before.round and state.leader not in (None, before.leader):
             self._say(f"machine {self._name(state.leader)} leads from now on, so its files are the result")
