@@ -22,7 +22,7 @@ from stretto.launch.output import print_line
 def logs(run: str | None, follow: bool, hosts: str | None, ssh: str | None) -> None:
     """Print the output of RUN from all its hosts, in chronological order, with that of its earlier starts.
 
-    RUN is part of the name of a run on several machines. The default is the newest, but one that runs goes first.
+    RUN is part of the name of a run, except of --local. The default is the newest, but one that runs goes first.
     """
     found = launcher.find_run(run, hosts, ssh, prefers_running=True)
     for earlier in (one for one in reversed(known_runs()) if one.name in found.job.resumes):

@@ -43,7 +43,7 @@ _ERROR: Final = re.compile(r"\d+\| [\w.]*(Error|Exception)\b")
 def status(run: str | None, hosts: str | None, ssh: str | None, json: str | None) -> None:
     """Show whether RUN is still running, its progress, and the state of each host.
 
-    RUN is part of the name of a run on several machines. The default is the newest, but one that runs goes first.
+    RUN is part of the name of a run, except of --local. The default is the newest, but one that runs goes first.
     """
     _output.check_json(json)
     found = launcher.find_run(run, hosts, ssh, prefers_running=True)

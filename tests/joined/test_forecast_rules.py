@@ -127,7 +127,7 @@ def test_a_named_all_reduce_stays_exact_whatever_it_costs():
         ({"repeated": 6.0}, 0, "so large a batch changes the model"),
         ({"micro_batches": 1, "last_step": 1600}, 0, "Stay on one machine"),
         (PLAIN, 4, "another model"),
-        (PLAIN | {"millions": 1, "seconds": 1.0}, 4, "In a training of several minutes or more"),
+        (PLAIN | {"millions": 1, "seconds": 1.0}, 4, "In a run of several minutes or more"),
         (PLAIN | {"options": {"last_step": 500}}, 0, "Stay on one machine"),
         (PLAIN | {"has_loader": False}, 0, "Stay on one machine"),
         (PLAIN | {"millions": 500, "seconds": 0.01}, 0, "Stay on one machine"),

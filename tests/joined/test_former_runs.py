@@ -213,7 +213,7 @@ def test_after_a_forgotten_resume_the_user_chooses_once_which_run_continues(join
     assert "but run-0 has a backup of step 20" in join(f"{lost} --resume -- sh", is_refused=True)
     assert f"{chosen} continues" in join(f"{lost} --resume-from={chosen} -- sh")
     stop()
-    assert "run-2 continues" in join(f"{lost} --resume -- sh")
+    assert f"{chosen} continues" in join(f"{lost} --resume -- sh") and known_runs()[0].job.resumes[0] == "run-2"
 
 
 def test_a_new_run_that_has_overtaken_the_lost_one_is_resumed(join, lost):

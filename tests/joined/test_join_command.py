@@ -18,7 +18,7 @@ from stretto.errors import UsageError
 from stretto.hooks.settings import Options, Settings
 from stretto.joined.hosts.invitation import Invitation, read_invitation
 from stretto.joined.launch import Launch
-from stretto.joined.launcher import SAVE_NOTICE
+from stretto.joined.launcher import SAVE_NOTICE, describe_stop
 from stretto.joined.machine import command
 from stretto.launch.process_groups import adopt_orphans
 
@@ -180,4 +180,4 @@ def test_ctrl_c_while_the_machines_import_prints_no_traceback(tmp_path):
         launcher.send_signal(signal.SIGINT)
         errors = launcher.communicate()[1]
     assert "importing" in line and launcher.returncode == 128 + signal.SIGINT
-    assert errors.splitlines() == [f"stretto: {SAVE_NOTICE}"]
+    assert errors.splitlines()[1:] == [f"stretto: {SAVE_NOTICE}", f"stretto: {describe_stop(None)}"]

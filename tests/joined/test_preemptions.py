@@ -77,7 +77,7 @@ def preempt(job, numbers, choose, pause=0.0, grace=GRACE):
 
 
 def find_saved_step(said):
-    return int(max(re.findall(r"interrupted, and step ([\d,]+) is saved", said), default="0").replace(",", ""))
+    return int(max(re.findall(r"and continues: step ([\d,]+) is saved", said), default="0").replace(",", ""))
 
 
 def run_storm(training, rng, stops, monkeypatch):
@@ -88,7 +88,7 @@ def run_storm(training, rng, stops, monkeypatch):
     def interrupt(job):
         nonlocal reached
         said = (training.top / "said").read_text
-        assert wait_until(lambda: " on this machine;" in said())
+        assert wait_until(lambda: re.search("begins on this machine|, and continues", said()))
         saved = find_saved_step(said())
         repeated.extend([] if reached is None else [reached - saved])
         if rng.random() < 0.15:  # (in the setup, or in the replay)

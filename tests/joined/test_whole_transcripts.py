@@ -161,6 +161,6 @@ def test_three_hosts_of_which_one_is_lost(session, monkeypatch):
     session.type(line, event="loss", note="c loses its power", hidden=hidden)
     for process in session.list_processes():
         with suppress(psutil.Error):
-            if process.status() == psutil.STATUS_STOPPED:
+            if process.environ()["XDG_STATE_HOME"].endswith("state-c"):
                 process.kill()
     session.check("three-hosts")

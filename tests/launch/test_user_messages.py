@@ -46,8 +46,8 @@ def pipe(tmp_path, monkeypatch):
     ("words", "names", "remark"),
     [
         (Words(), "agents 0, 1", ""),
-        (Words(is_joined=True, hosts=HOSTS, own_host="a"), "machines 0, 1", " (machine 1 is on b)"),
-        (Words(is_joined=True, is_invited=True, hosts=HOSTS), "a, b", ""),
+        (Words(is_joined=True, hosts=HOSTS, own_host="a"), "a, b", ""),
+        (Words(hosts=HOSTS, own_host="a"), "agents 0, 1", " (agent 1 is on b)"),
     ],
 )
 def test_the_command_chooses_the_names(words, names, remark):

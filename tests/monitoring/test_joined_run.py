@@ -263,7 +263,7 @@ def test_the_last_lines_say_if_the_script_has_ended_before_it_came_to_new_data(e
     shares = timed.state.data.shards
     shares[0] = replace(shares[0], mark=Mark(epoch, 1600))
     lines = describe_end([replace(timed.statuses[0], state="finished", global_step=5)], timed.state, timed.config)
-    assert any("the run has failed" in line for line in lines) == is_said
+    assert any("the run has failed" in str(line) for line in lines) == is_said
 
 
 def test_the_traffic_of_the_whole_run_is_shown_also_by_a_machine_that_has_returned():

@@ -10,6 +10,7 @@ import atexit
 import ctypes
 import gc
 import io
+import logging
 import os
 import runpy
 import signal
@@ -141,6 +142,7 @@ def _run_child(
     code = 1
     try:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+        logging.getLogger("stretto").filters.clear()  # (a simulation in this process has left one)
         gc.freeze()
         null = os.open(os.devnull, os.O_RDWR)
         for fd, other in zip((0, 1, 2), (null, *outputs), strict=True):

@@ -88,8 +88,8 @@ class TimedRun:
     def finish(self):
         """Return the last lines of the report as one, and its advice."""
         for status in self.statuses:
-            clause = self.observers[status.label].finish(self.statuses, self.state, self.config, ["the result"], None)
+            speedup = self.observers[status.label].finish(self.statuses, self.state, self.config, ["the result"], None)
         last = self.events[-1]["overview"]
-        assert f"the result{clause}" == last["last_lines"][0]
+        assert "the result" + (speedup and f"; the run was {speedup}") == last["last_lines"][0]
         self.write("end", -1)
         return [text for text in ("; ".join(last["last_lines"]), last["advice"]) if text]

@@ -50,7 +50,7 @@ def _list_cells(row: RunEstimate) -> tuple[str, ...]:
         str(row.machines),
         "-" if row.trains_alone else row.division,
         _name_exchange(row),
-        row.model or "",
+        "quantized" if row.model == "rounded" else row.model or "",
         f"{'< ' * row.is_upper_bound}{row.speedup:.1f}",
         format_duration(row.seconds),
         "-" if row.traffic is None else format_bytes(row.traffic),

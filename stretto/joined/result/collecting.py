@@ -188,9 +188,9 @@ class _Collector:
     def _choose_destination(self) -> Path:
         """An earlier result must not pass for that of a later run."""
         path = Path(self._ticket.destination or os.path.abspath(folder_of(launch_of(self._run), 0)))
-        for later in (run.name for run in known_runs() if run.name > self._run.name):
-            if load_ticket(later).destination == str(path):
-                say(f"{path} belongs to {later} now, so this result gets a folder of its own")
+        for later in (run for run in known_runs() if run.name > self._run.name):
+            if load_ticket(later.name).destination == str(path):
+                say(f"{path} belongs to {later.display_name} now, so this result gets a folder of its own")
                 return path.with_name(f"{path.name}-{self._run.display_name}")
         return path
 

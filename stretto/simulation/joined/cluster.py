@@ -39,7 +39,7 @@ from stretto.simulation.process import SimulatedProcess
 from stretto.strategies import local_sgd
 
 _EXPECTED_ERRORS: Final = re.compile(
-    "before the training began|(was|were) lost|weights were read|may have finished|seems to diverge"
+    "before it had begun to train|(was|were) lost|weights were read|may have finished|seems to diverge"
 )
 """Faults may cause these: before the first round, when a sender is lost, after the end, and by NaN."""
 

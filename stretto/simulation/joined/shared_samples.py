@@ -16,7 +16,7 @@ from stretto.simulation.joined.observer import Observer
 from stretto.simulation.joined.training import COUNTING, ROUNDING, ToySteps
 
 ONE_MACHINE: Final = "so the model is that of one machine"
-ROUNDED: Final = "so the training is that of one machine with rounded gradients"
+ROUNDED: Final = "so the run is that of one machine with quantized gradients"
 UNDIVIDED: Final = "one machine has made"
 ALL_REDUCED_TURNS: Final = "one machine: the machines took turns"
 _PAIRED: Final = re.compile("not quite [^:]*: a few updates combined two batches")
