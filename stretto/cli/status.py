@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import signal
 import time
 from collections.abc import Sequence
 from datetime import datetime
@@ -33,6 +34,7 @@ _SHOWN_CHANGES: Final = 10
 _STALLED_SECONDS: Final = 30.0
 """After so long without a step, the status has the latest messages of the hosts."""
 _MESSAGES_PER_HOST: Final = 2
+_SIGNAL_CODES: Final = (str(128 + signal.SIGINT), str(128 + signal.SIGTERM))
 _ERROR: Final = re.compile(r"\d+\| [\w.]*(Error|Exception)\b")
 
 
@@ -59,7 +61,7 @@ def status(run: str | None, hosts: str | None, ssh: str | None, json: str | None
     step, stepped_at = (pulse.step, pulse.wall) if pulse else (None, 0.0)
     now = Overview()
     if any(isinstance(event, Training) for event in events):
-        now, stepped_at = _show_training(console, events, state)
+        now, stepped_at = _show_training(console, events, "stopped" if _was_stopped_here(found) else state)
         step = now.step
     elif pulse is not None:
         loss = f", loss {pulse.loss:.4g}" if pulse.loss is not None else ""
@@ -163,6 +165,8 @@ def _state(client: RunClient) -> tuple[str, str]:
         return "running", "is running" + (f"; restarts from the checkpoint: {restarts}" if restarts else "")
     if run.is_invited and any(folder.read_note("untrained") for folder in host_folders(run.name).values()):
         return "failed", "has failed before it began to train; stretto logs shows why"
+    if _was_stopped_here(run):
+        return "interrupted", "was stopped; its stretto join command with --resume continues it"
     if run.is_invited:
         return "interrupted", "is not running on this machine; its stretto join command with --resume returns to it"
     if client.errors:
@@ -170,11 +174,17 @@ def _state(client: RunClient) -> tuple[str, str]:
     return "interrupted", "was interrupted on all hosts; stretto attach starts it again"
 
 
+def _was_stopped_here(run: Run) -> bool:
+    """Returns whether a signal has ended the only machine of a run."""
+    codes = (folder.read_note("exit") for folder in host_folders(run.name).values() if not folder.is_running)
+    return run.is_invited and run.size == 1 and any(code in _SIGNAL_CODES for code in codes)
+
+
 def _row(run: Run, index: int, contact: Contact) -> dict[str, Any]:
     if index in run.vacant:
         state = "has not arrived"
     elif run.is_invited and run.outcome is None and not contact.is_running:
-        state = "is not in contact"
+        state = "has stopped" if _was_stopped_here(run) else "is not in contact"
     elif contact.has_left and run.outcome is None:
         state = "has left on a signal; stretto add brings it back"
     elif index not in run.present and not contact.is_running:

@@ -52,6 +52,13 @@ def read_message(sent: str, words: Words, prefix: str) -> str:
     return line
 
 
+def as_detail(line: str) -> str:
+    """Return a line that only ``--all-output`` and the log show."""
+    detail = MessageLine(line)
+    detail.message = Detail(line)
+    return detail
+
+
 def message_of(line: str) -> UserMessage | None:
     """Return the value behind a line. What a script has printed has none, whatever it says."""
     return line.message if isinstance(line, MessageLine) else None
@@ -191,11 +198,8 @@ class StopFilter:
         text = _RANK.sub("", line.removeprefix(prefix), count=1)
         begins = _TRACEBACK in text or _FRAME.match(text) is not None  # (those of several ranks are interleaved)
         self._is_in_traceback = begins or (self._is_in_traceback and text.startswith(" "))
-        if message_of(line) is not None or not (self._is_in_traceback or _INTERRUPTION.match(text)):
-            return line
-        detail = MessageLine(line)
-        detail.message = Detail(text)
-        return detail
+        is_of_stop = self._is_in_traceback or _INTERRUPTION.match(text)
+        return as_detail(line) if is_of_stop and message_of(line) is None else line
 
 
 def _without_library_frames(lines: list[str]) -> list[str]:

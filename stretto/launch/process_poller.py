@@ -18,7 +18,7 @@ from stretto.core.signals import FOR_SCRIPTS, do_nothing
 from stretto.core.user_messages import PIPE_VARIABLE
 from stretto.core.words import COMMAND_VARIABLE, Words
 from stretto.launch.agent_process import ProcessRun
-from stretto.launch.output import MessagePipe, Pipe, StopFilter, read_message
+from stretto.launch.output import MessagePipe, Pipe, StopFilter, as_detail, read_message
 from stretto.launch.process_groups import CleanupProcess
 from stretto.launch.roles import Selection
 
@@ -138,7 +138,8 @@ class ProcessPoller:
         lines = run.held_traceback.release()
         text = "\n".join(line.removeprefix(run.prefix) for line in lines)
         if lines and self._shown_tracebacks.setdefault(text, run) is not run:
-            lines = [f"{run.prefix}{run.held_traceback.last_error()} (traceback as above)"]
+            line = f"{run.prefix}{run.held_traceback.last_error()} (traceback as above)"
+            lines = [as_detail(line) if self.words.is_joined else line]  # (a machine says that its command has failed)
         for line in lines:
             self.show(line, True)
 

@@ -275,6 +275,12 @@ def test_a_framework_gets_back(jobs, changes, stop):
     assert is_as_alone(training)
 
 
+def test_a_training_whose_save_follows_its_last_step_is_kept_for_the_next_restart(jobs):
+    training = jobs(loop="lightning", trainings="folds", epochs=2)
+    training.finish(Stop(31 / 64), Stop(40 / 64))
+    assert "continues: step 30 is saved" in training.said and is_as_alone(training)
+
+
 def test_a_stop_in_a_replay_keeps_the_save(jobs):
     training = jobs(loop="lightning", habits=("norm",), epochs=3, samples=125)
     training.finish(Stop(30 / 47), Stop(18 / 47))

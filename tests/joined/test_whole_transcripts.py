@@ -110,6 +110,10 @@ def test_a_continued_run(session):
 
 def test_ctrl_c(session):
     session.type("stretto join -- python train.py", event="SIGINT", note="the user presses Ctrl-C")
+    told = session.text
+    session.type("stretto status")
+    assert "was stopped; " in session.text and not re.search("unknown|not in contact", session.text)
+    session.text = told
     session.type("stretto join --resume -- python train.py")
     session.check("ctrl-c")
 

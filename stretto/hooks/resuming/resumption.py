@@ -322,6 +322,7 @@ class Resumption:
         if is_late:
             return
         set_states(saved["generators"])
+        self._trainings.after_update(self._place)  # (the save may follow the last step of a training)
         if lacking := self.variables.adopt(saved["variables"]):
             names = ", ".join(lacking[:3])
             self._deviate(f"it lacks {names}", "Keep such state as numbers or tensors, and large tensors as buffers")

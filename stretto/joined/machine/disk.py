@@ -554,13 +554,17 @@ class ThisDisk(Disk):
         self._resume_source = None
         return self._result.is_ready(machine, source, self._model.config)
 
+    @property
+    def can_resume(self) -> bool:
+        return self._saver is not None and bool(self._find_files())
+
     def locate_files(self, final: Status) -> str:
         if self._folder is not None and not self._launch.is_invited:
             return ""  # The launcher fetches them, and says where they are.
         launch = self._launch
         where = "" if self._folder is None or final.label == self._group.label else f" on machine {final.name}"
         if not launch.output:
-            return f"Its files are where the script has saved them; it has run in {final.folder}{where}"
+            return f"Look for its files in {final.folder}{where}, where the script has run"
         if where and launch.is_home:  # (it has fetched them)
             return f"Its files are in {folder_of(launch, self._machine or 0).absolute()}"
         return f"Its files are in {Path(final.folder, folder_of(launch, final.machine or 0))}{where}"

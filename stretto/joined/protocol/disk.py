@@ -118,6 +118,11 @@ class Disk:
         """Return whether the command for this shard may start. It may need the files of the leader first."""
         return True
 
+    @property
+    def can_resume(self) -> bool:
+        """Whether a later command would find a saved run."""
+        return False
+
     def locate_files(self, final: Status) -> str:
         """Return the sentence that says where the result is; empty if a later line does."""
         return ""

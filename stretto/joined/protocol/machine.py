@@ -584,7 +584,8 @@ class Machine:
         texts = [*map(str, (account, *remarks))]
         if final is None:
             self._progress.fail(texts)
-            return texts, ""
+            advice = ". Once the cause is removed, --resume continues from the last save" * self._disk.can_resume
+            return [Detail(account), *remarks[:-1], f"{remarks[-1]}{advice}"], ""
         included = apply(state, events.LedgerUpdated((final.state_of_script or state).data))
         harm = warn_of_harm(tally, state, config)
         speedup = self._progress.finish(statuses, included, config, texts, harm)

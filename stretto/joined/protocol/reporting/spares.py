@@ -34,7 +34,7 @@ def advise_sharing(data: DataState, config: RunConfig, decision: DivisionDecisio
     if gain := decision.gain_of_fastest:
         return (
             f"With --fastest, a long run could be up to {gain:.1f} times as fast later on, but would train another "
-            "model. To change to that, stop the run, and repeat its command with --resume --fastest"
+            "model. To change while it trains, stop it, and repeat its command with --resume --fastest"
         )
     if not (data.recipe.turn_obstacle or config.keeps_training):
         if data.turn_harm:
