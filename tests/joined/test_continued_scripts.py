@@ -329,6 +329,37 @@ def test_a_trainer_has_one_folder_of_events(jobs):
     }
 
 
+def test_a_model_keeps_the_settings_for_generating_that_an_evaluation_has_filled_in(jobs):
+    source = """
+        import transformers
+        class Moments(transformers.TrainerCallback):
+            def on_step_end(self, *_, **__):
+                pass_moment()
+        torch.manual_seed(0)
+        config = transformers.T5Config(vocab_size=16, d_model=8, d_kv=4, d_ff=8, num_layers=1, decoder_start_token_id=0)
+        arguments = transformers.Seq2SeqTrainingArguments(
+            "out", max_steps=30, eval_strategy="steps", eval_steps=10, predict_with_generate=True, save_strategy="no"
+        )
+        data = [{"input_ids": x, "labels": x} for x in torch.randint(2, 16, (240, 4))]
+        def note_length(_):
+            print(lengths, file=open("out/lengths.txt", "a"))
+            return {}
+        model = transformers.T5ForConditionalGeneration(config)
+        lengths = "?"
+        def generate(*args, own=model.generate, **kwargs):
+            global lengths
+            lengths = model.generation_config.max_length
+            return own(*args, **kwargs)
+        model.generate = generate
+        transformers.Seq2SeqTrainer(
+            model, arguments, None, data, data[:4], callbacks=[Moments()], compute_metrics=note_length
+        ).train()
+    """
+    training = jobs(source=source, loop="trainer")
+    training.finish(Stop(0.5))
+    assert not training.list_differences()
+
+
 def test_a_replay_gives_a_script_tensors_whose_type_has_the_usual_name(jobs):
     training = jobs(source=LOOP + "    assert 'torch.Tensor' in str(type(loss))")
     training.finish(Stop(0.6))

@@ -71,7 +71,13 @@ class TrainerState:
             "loss": float(self.unlogged_loss),
             "norm": None if self.grad_norm is None else float(self.grad_norm),
             "callbacks": {name: [one.state() for one in alike] for name, alike in self._find_stateful().items()},
+            "generation": {name: x for name, x in self._generation.items() if isinstance(x, Real)},
         }
+
+    @property
+    def _generation(self) -> dict[str, Any]:
+        """The model's settings for ``generate()``. The first evaluation of a ``Seq2SeqTrainer`` fills in defaults."""
+        return getattr(getattr(self._trainer.model, "generation_config", None), "__dict__", {})
 
     def load_state_dict(self, state: Any, logs: list[Any]) -> None:
         trainer = self._trainer
@@ -80,6 +86,7 @@ class TrainerState:
         trainer.state.best_model_checkpoint = os.path.join(self._folder, state["best"]) if state["best"] else None
         self.unlogged_loss = state["loss"]
         self.grad_norm = state.get("norm")
+        self._generation.update(state.get("generation", {}))
         self.load_callbacks(state["callbacks"])
 
     def load_callbacks(self, states: dict[str, Any]) -> None:
