@@ -35,6 +35,7 @@ def save(*steps):
 def test_a_history_counts_on_the_best_checkpoint_before_that_has_arrived():
     save(8)
     trainer = SimpleNamespace(
+        model=torch.nn.Linear(1, 1),
         _get_output_dir=lambda _: "out",
         args=SimpleNamespace(save_total_limit=2, save_strategy="steps"),
         state=SimpleNamespace(log_history=[], best_model_checkpoint="out/checkpoint-4"),
