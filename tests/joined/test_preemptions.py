@@ -26,6 +26,7 @@ from support.ports import free_port
 from support.stores import seaweedfs
 from test_parked_weights import large_model as large_model
 
+from stretto.hooks.script.rank import Rank
 from stretto.launch.locks import lock_file
 
 pytestmark = [pytest.mark.network, pytest.mark.slow, pytest.mark.usefixtures("large_model")]
@@ -171,6 +172,24 @@ def test_the_handler_of_a_script_runs_once_and_after_the_last_save(real_pace_job
     training.finish()
     assert training.work[0]["H"] == 1 and find_saved_step(training.said) >= reached
     assert not training.list_differences()
+
+
+def test_a_second_signal_waits_while_the_script_prepares_its_last_save(real_pace_jobs, monkeypatch):
+    def describe(rank, original=Rank._describe, **options):
+        if os.environ.pop("HANGS_UP", ""):
+            signal.raise_signal(signal.SIGHUP)
+        return original(rank, **options)
+
+    monkeypatch.setattr(Rank, "_describe", describe)
+    stop = """
+    if _[0] == 50 and Path.cwd().name == "project" and not os.path.exists("../stopped"):
+        os.mkfifo("../stopped")
+        os.environ["HANGS_UP"] = "1"
+        signal.raise_signal(signal.SIGTERM)
+    """
+    training = real_pace_jobs(source=LOOP + stop)
+    training.finish()
+    assert "trains on after step 51" in training.said and not training.list_differences()
 
 
 @pytest.mark.parametrize("order", ["launcher", "parents first"])

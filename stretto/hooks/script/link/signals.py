@@ -124,7 +124,8 @@ class Signals:
         if self._held and time.monotonic() >= self._held_at + HOLD_SECONDS:
             return self._connection.is_waiting
         has_rounds = controller.syncs.has_synced and (controller.training.is_alone or controller.all_reduce.is_enabled)
-        return self._connection.is_waiting or (has_rounds and controller.syncs.is_due_before_save)
+        has_news = controller.is_waiting or controller.syncs.is_due_before_save  # (it describes them before it waits)
+        return self._connection.is_waiting or (has_rounds and has_news)
 
     def _hold(self, number: int, end: Callable[[], None]) -> None:
         assert self._connection is not None
