@@ -73,9 +73,9 @@ def run(join, monkeypatch, tmp_path):
                 print(found[0], file=file)
         return found
 
-    def run(option, **arguments):
+    def run(*options, **arguments):
         (tmp_path / "noise").write_text("nan\n")
-        ended = join("train", option, file=__file__, **arguments)
+        ended = join("train", *options, file=__file__, **arguments)
         assert ended.code == 0
         return ended, float((tmp_path / "noise").read_text().split()[-1])
 
@@ -108,8 +108,9 @@ def test_a_run_that_needs_no_noise_keeps_the_bits_of_the_script(run, monkeypatch
     assert ended.saved(0)["weights"]["weight"].equal(ended.saved("alone")["weights"]["weight"])
 
 
-def test_idle_steps_show_the_norms_before_and_after_each_clipping(run):
-    ended, _ = run("--divide=turns", noise_scale=0.01, habit="clip")
+@pytest.mark.parametrize("shares", ["1,1", "1,3"])
+def test_steps_without_an_update_show_the_norms_before_and_after_each_clipping(run, shares):
+    ended, _ = run("--divide=turns", f"--share={shares}", noise_scale=0.01, habit="clip")
     expected = torch.tensor([WIDTH**0.5, 1, 1]).expand(STEPS, 3)
     torch.testing.assert_close(ended.saved(1)["norms"], expected, rtol=0.05, atol=0)
 

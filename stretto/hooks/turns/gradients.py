@@ -91,8 +91,11 @@ class TurnGradients:
     def _clip_norm(self, proceed: Function, /, parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> Any:
         parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
         step = self._controller.counter.current_step
+        if self._controller.work.is_idle:
+            return self._clips.repeat(step, parameters)
         if self._controller.all_reduce.skips_update:
-            return self._clips.repeat(step, parameters if self._controller.work.is_idle else [])
+            proceed(parameters, max_norm, *args, **kwargs)  # Only for the loop to see. The update gets the earlier sum.
+            return self._clips.repeat(step, [])
         norm = proceed(parameters, max_norm, *args, **kwargs)
         has_turns = self._controller.orders.expects_turns
         self._clips.record(step, parameters if has_turns else [], norm, max_norm)
