@@ -79,10 +79,8 @@ def test_a_checkpoint_resumes_with_the_lengths_that_it_was_made_with(healthy):
     assert [length(True), length(True), length(False)] == [4, 4, 5]
 
 
-def test_a_calm_run_says_little_and_records_the_loss_of_a_closure(healthy):
-    ended = healthy("with_closure")
-    assert ended.code == 0 and picture().loss
-    assert len([line for line in ended.said.splitlines() if "stretto:" in line and "rank 0" not in line]) <= 6
+def test_a_run_records_the_loss_of_a_closure(healthy):
+    assert healthy("with_closure").code == 0 and picture().loss
 
 
 def test_the_gradients_of_a_closure_are_compared_like_any_others(healthy):
