@@ -99,9 +99,16 @@ def test_only_a_run_that_may_take_turns_measures_the_noise():
     assert not (needs_noise(DEFAULT) or needs_noise(FASTEST, mbits=3) or needs_noise(FASTEST, steps_left=100))
 
 
-def test_turns_and_quantization_must_save_a_minute():
-    assert [pick(measure((1e3, 1, 1), steps_left=n), FASTEST).way for n in (110, 130)] == ["alone", "turns"]
+def test_quantization_must_save_a_minute_unless_the_user_wants_the_fastest():
     assert [pick(measure(LORA, steps_left=n)).bits for n in (300, 400)] == [32, 8]
+    short = measure(LORA, steps_left=300, is_noisy=False)
+    assert [pick(short, replace(FASTEST, way=way), SHARED).bits for way in ("steps", None)] == [32, 8]
+
+
+def test_turns_need_only_repay_their_start_but_local_sgd_must_save_a_minute():
+    assert [pick(measure((1e3, 1, 1), steps_left=n), FASTEST).way for n in (5, 10)] == ["alone", "turns"]
+    slow = [measure(RESNET_18_ON_T4, 100, machines=4, steps_left=n) for n in (300, 3000)]
+    assert [pick(measured, FASTEST).has_local_steps for measured in slow] == [False, True]
 
 
 def test_stopped_spares_must_repay_their_start():

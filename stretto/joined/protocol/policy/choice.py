@@ -17,7 +17,7 @@ def choose(measured: Measurements, allowed: Permissions, present: DivisionDecisi
     """Return how the next steps are divided and exchanged."""
     times = _predict_all(measured, allowed)
     own = present.candidate
-    best = _find_best(measured, times, own)
+    best = _find_best(measured, allowed, times, own)
     lost = 0.0
     if best != own and own in times and present.seconds and not measured.has_spares:
         lost = present.lost + _find_saving(measured, times, own, best) * max(0, measured.step - present.step)
@@ -41,26 +41,30 @@ def _predict_all(measured: Measurements, allowed: Permissions) -> dict[Candidate
 
 def _needs_noise(measured: Measurements, allowed: Permissions, present: DivisionDecision) -> bool:
     """The noise is measured from the start, so that it is known by the first turn."""
-    if allowed.way or not allowed.may_change_model or "turns" not in measured.work:
+    if not allowed.wants_fastest or "turns" not in measured.work:
         return False
     noisy = replace(measured, is_noisy=True, step=max(measured.step, constants.FIRST_TURN))
-    return present.needs_noise or _find_best(noisy, _predict_all(noisy, allowed), present.candidate).way == "turns"
+    times = _predict_all(noisy, allowed)
+    return present.needs_noise or _find_best(noisy, allowed, times, present.candidate).way == "turns"
 
 
-def _find_best(measured: Measurements, times: Mapping[Candidate, float], present: Candidate) -> Candidate:
+def _find_best(
+    measured: Measurements, allowed: Permissions, times: Mapping[Candidate, float], present: Candidate
+) -> Candidate:
     """Of the candidates that repay the change, a later one must beat the best earlier one by its margin."""
     best, *later = (one for one in times if present not in times or _repays(measured, times, present, one))
     for other in later:
         gain = _find_margin(measured, best, other, present)
-        changes_model = _list_changes(other) - _list_changes(best) - _list_changes(present)
+        is_risky = _list_risks(other, allowed) - _list_risks(best, allowed) - _list_risks(present, allowed)
         saves_enough = (times[best] - times[other]) * measured.steps_left >= constants.LEAST_SAVED_SECONDS
-        if times[best] >= gain * times[other] and (saves_enough or not changes_model):
+        if times[best] >= gain * times[other] and (saves_enough or not is_risky):
             best = other
     return best
 
 
-def _list_changes(candidate: Candidate) -> set[str]:
-    found = {"quantization": candidate.bits < EXACT, "turns": candidate.way == "turns", "local": not candidate.bits}
+def _list_risks(candidate: Candidate, allowed: Permissions) -> set[str]:
+    """``--fastest`` has accepted quantization, and the gradient noise guards turns. Nothing guards local SGD."""
+    found = {"quantization": candidate.bits < EXACT and not allowed.wants_fastest, "local": not candidate.bits}
     return {name for name, applies in found.items() if applies}
 
 
@@ -103,6 +107,7 @@ def _find_gain_of_fastest(measured: Measurements, chosen: Candidate) -> float:
     later = replace(measured, is_noisy=True)
     if not 0 < measured.last_step <= constants.SHORT_RUN:
         later = replace(later, step=max(measured.step, constants.SHORT_RUN), steps_left=constants.LONG_RUN)
-    times = _predict_all(later, Permissions(may_change_model=True))
-    best = _find_best(later, times, chosen)
+    allowed = Permissions(may_change_model=True)
+    times = _predict_all(later, allowed)
+    best = _find_best(later, allowed, times, chosen)
     return measured.alone / times[best] if best.needs_permission else 0.0

@@ -26,7 +26,7 @@ LOCAL_GAIN: Final = Margin(2.5, 2.0)
 """Over turns that pay. Local steps harm a model more than larger batches do."""
 
 LEAST_SAVED_SECONDS: Final = 60.0
-"""Less does not justify quantization or another model."""
+"""Less justifies neither local SGD, nor quantization that the user has not asked for."""
 CHANGE_SECONDS: Final = 3.0
 """Another division takes a few rounds."""
 RESTART_SECONDS: Final = 20.0

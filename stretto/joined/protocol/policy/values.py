@@ -40,6 +40,10 @@ class Permissions(Struct, frozen=True, kw_only=True):
     bits: int | None = None
     may_change_model: bool = False
 
+    @property
+    def wants_fastest(self) -> bool:
+        return self.may_change_model and self.way is None
+
 
 class UpdateWork(Struct, frozen=True, kw_only=True):
     """What the busiest machine does for one update.
