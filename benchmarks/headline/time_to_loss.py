@@ -1,8 +1,8 @@
-"""Measures how soon two hosts reach the held-out loss of the script alone, with real models and real data.
+"""Measures how soon two or four hosts reach the held-out loss of the script alone, with real models and real data.
 
     python -m benchmarks.headline.time_to_loss --data FOLDER      needs root, transformers and peft
 
-The folder holds fashion-mnist/, shakespeare/ and banking77/. Each seed needs an idle machine for about three hours.
+The folder holds fashion-mnist/, shakespeare/ and banking77/. Each seed needs an idle machine for about two hours.
 Each finished run is a line of time-to-loss.jsonl, and is not repeated. Delete that file on another machine, or after
 a change.
 """
@@ -21,7 +21,7 @@ from itertools import pairwise, product
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryFile
-from typing import Any, Final
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -29,37 +29,43 @@ from msgspec.structs import replace
 from benchmarks import pages
 from benchmarks.finished_runs import FinishedRuns
 from benchmarks.headline import train_real
-from benchmarks.headline.settings import ALONE, GIGABIT, JOINED, LINKS, SLOW
+from benchmarks.headline.settings import ALONE, GIGABIT, JOINED, LINKS, SLOW, slow_down_gigabit
 from benchmarks.rounds import hosts
 from stretto.errors import ScriptFailed
 from stretto.experiments.benchmarks.tables import Section, machine
 from stretto.lab import Laboratory
 
 FASTEST: Final = "--fastest"
-_HOOKS: Final = ("float16", "PowerSGD")
-_TITLES: Final = {
-    "wide_gpt": "GPT, AdamW",
-    "large_batch": "GPT with a large batch",
-    train_real.LORA: "LoRA `Trainer`",
+HOOKS: Final = ("float16", "PowerSGD")
+TITLES: Final = {
     "wide_cnn": "CNN with batch norm, SGD",
+    "wide_gpt": "GPT, AdamW",
+    train_real.LORA: "LoRA `Trainer`, accumulates 4",
+    "large_batch": "GPT with a large batch",
     "high_momentum": "CNN with a momentum of 0.99",
 }
-_EXCHANGE_STEPS: Final = {"wide_gpt": 2.3, "wide_cnn": 3.4, train_real.LORA: 0.5}
-"""The steps that exact gradients take at 1 Gbit/s for GPT of 64 M, ResNet-18, and LoRA of 1 B; see ``gpu_pace.py``."""
+_EXCHANGE_STEPS: Final = {"wide_cnn": 3.4, "wide_gpt": 2.3, train_real.LORA: 0.25}
+"""The steps that exact gradients take at 1 Gbit/s for ResNet-18, GPT of 64 M, and LoRA of 1 B; see ``gpu_pace.py``."""
 _TEMPTING: Final = {"large_batch": 0.5, "high_momentum": 3.4}
 """The same for trainings that turns would end sooner, but harm. They only test that ``--fastest`` does no harm."""
-_CHOICES: Final = re.compile(r"from step [\d,]+ on, [^:.,]*(?:alone|turns|bits|local steps)|was about [\d.]+ times")
+_CHOICES: Final = re.compile(
+    r"from step [\d,]+ on, [^:.,]*(?:alone|turns|bits|local steps|local SGD)|was about [\d.]+ times"
+)
+_SLOW_MOTION: Final = 3
 _TIMED_STEPS: Final = 10
 _PATIENCE_SECONDS: Final = 1800
 _ABOUT: Final = (
-    "Each host has one core, which also runs its share of the emulator. The link is slowed until exact gradients take "
-    "as many steps as those of a large relative on a GPU: "
-    + ", ".join(f"{steps} for the {_TITLES[name]}" for name, steps in _EXCHANGE_STEPS.items())
+    "Each of two hosts has one core, which also runs its share of the emulator. The link is slowed until exact "
+    "gradients take as many steps as those of a large relative on a GPU: "
+    + ", ".join(f"{steps} for the {TITLES[name]}" for name, steps in _EXCHANGE_STEPS.items())
     + " at 1 Gbit/s, and ten times as many at 100 Mbit/s. Times are those of the whole command. "
     f"DDP trains on a free link, and its time is extrapolated from {_TIMED_STEPS} steps on the slow one. It gets the "
     "better of two tries: the same total batch, and twice the batch with a scaled rate. A run that ends above the loss "
     "of the script alone is compared with a shorter training alone that ends at its loss, by interpolation between "
-    "trainings of 1, 1/2, 1/4 and so on of the steps. A run that ends below it gets no credit for that."
+    "trainings of 1, 1/2, 1/4 and so on of the steps. A run that ends below it gets no credit for that. "
+    f"Four hosts run in slow motion: sleep makes their steps about {_SLOW_MOTION} times as long, the link is as much "
+    "slower, and the time of their loop is divided by the measured factor. Their losses and choices are real. "
+    "The late speedup is that of the last quarter of the steps, whatever they have learned."
 )
 
 
@@ -72,6 +78,7 @@ class Trial(Struct, frozen=True):
     link: str = ""
     length: float = 1.0
     is_scaled: bool = False
+    hosts: int = 2
 
 
 class Result(Struct, frozen=True):
@@ -82,6 +89,7 @@ class Result(Struct, frozen=True):
     loss: float
     steps: int
     step_seconds: float
+    late_seconds: float
     loop_seconds: float
     gradient_bytes: int
     said: tuple[str, ...] = ()
@@ -90,14 +98,17 @@ class Result(Struct, frozen=True):
 def list_trials(seeds: int) -> Iterator[Trial]:
     """Yield those with ``--fastest`` first, for a measurement that is cut short."""
     for seed in range(seeds):
-        for recipe in _TITLES:
+        for recipe in TITLES:
             yield Trial(recipe, seed)
             yield Trial(recipe, seed, FASTEST, GIGABIT)
+        yield from (Trial(recipe, seed, FASTEST, GIGABIT, hosts=4) for recipe in _EXCHANGE_STEPS)
         for recipe in _EXCHANGE_STEPS:
-            for hook, is_scaled, link in product(_HOOKS, (False, True), ("", GIGABIT, SLOW)):
+            for hook, is_scaled, link in product(HOOKS, (False, True), ("", GIGABIT, SLOW)):
                 yield Trial(recipe, seed, hook, link, is_scaled=is_scaled)
-            yield Trial(recipe, seed, JOINED, GIGABIT)
-            yield from (Trial(recipe, seed, system, SLOW) for system in (FASTEST, JOINED))
+            yield Trial(recipe, seed, FASTEST, SLOW)
+        yield Trial("large_batch", seed, FASTEST, GIGABIT, hosts=4)
+        for link in GIGABIT, SLOW:
+            yield from (Trial(recipe, seed, JOINED, link) for recipe in reversed(_EXCHANGE_STEPS))
 
 
 class Runner:
@@ -128,18 +139,21 @@ class Runner:
     def _run(self, trial: Trial) -> tuple[float, str]:
         script = [sys.executable, train_real.__file__, str(self._data), trial.recipe, f"--seed={trial.seed}"]
         script += [f"--length={trial.length}", f"--stop={self._stop}"]
+        if trial.hosts > 2:
+            script += [f"--pace={_SLOW_MOTION * self.measure(Trial(trial.recipe, trial.seed)).step_seconds}"]
+            script += [f"--stop={2 * _TIMED_STEPS}"] * (trial.system == ALONE)
         if trial.system == ALONE:
             begun = time.monotonic()
             done = subprocess.run(script, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
             return time.monotonic() - begun, done.stdout
-        alone = self.measure(Trial(trial.recipe, trial.seed))
-        with Laboratory(2, **_slow_down(trial, alone)) as lab:
+        alone = self.measure(Trial(trial.recipe, trial.seed, hosts=trial.hosts))
+        with Laboratory(trial.hosts, **_slow_down(trial, alone)) as lab:
             begun = time.monotonic()
-            if trial.system in _HOOKS:
+            if trial.system in HOOKS:
                 script += [f"--hook={trial.system}", *["--scaled"] * trial.is_scaled]
                 output = _run_ranks(lab, script + [f"--stop={_TIMED_STEPS}"] * bool(trial.link))
             else:
-                output = _run_joined(lab, [FASTEST] * (trial.system == FASTEST), script)
+                output = _run_joined(lab, trial.hosts, [FASTEST] * (trial.system == FASTEST), script)
             return time.monotonic() - begun, output
 
 
@@ -147,17 +161,18 @@ def _slow_down(trial: Trial, alone: Result) -> dict[str, str]:
     if not trial.link:
         return {"rate": "10gbit"}
     steps = (_EXCHANGE_STEPS | _TEMPTING)[trial.recipe] * (10 if trial.link == SLOW else 1)
-    return LINKS[trial.link] | {"rate": f"{8e-3 * alone.gradient_bytes / (steps * alone.step_seconds):.0f}kbit"}
+    link = slow_down_gigabit(_SLOW_MOTION) if trial.hosts > 2 else LINKS[trial.link]
+    return link | {"rate": f"{8e-3 * alone.gradient_bytes / (steps * alone.step_seconds):.0f}kbit"}
 
 
-def _run_joined(lab: Laboratory, options: Sequence[str], script: Sequence[str]) -> str:
+def _run_joined(lab: Laboratory, count: int, options: Sequence[str], script: Sequence[str]) -> str:
     deadline = time.monotonic() + _PATIENCE_SECONDS
 
     def watch() -> None:
         if time.monotonic() > deadline:
             raise ScriptFailed(f"stretto join has not ended in {_PATIENCE_SECONDS} s")
 
-    return hosts.join(lab, [[*options, "--", *script], ["--", *script]], watch, pause=0.2)
+    return hosts.join(lab, [[*options, "--", *script], *[["--", *script]] * (count - 1)], watch, pause=0.2)
 
 
 def _run_ranks(lab: Laboratory, script: Sequence[str]) -> str:
@@ -189,29 +204,68 @@ def time_alone(results: Sequence[Result], run: Result) -> float:
 
 
 def _list_tries(results: Sequence[Result], trial: Trial) -> Iterator[Result]:
-    """Yield the runs of a cell. Those of DDP get the time that they would take on its link."""
-    if trial.system not in _HOOKS:
-        yield from filter(None, [_find(results, trial)])
-        return
-    for timed in (replace(trial, is_scaled=is_scaled) for is_scaled in (False, True)):
-        if (short := _find(results, timed)) and (whole := _find(results, replace(timed, link=""))):
-            yield replace(whole, seconds=whole.seconds - whole.loop_seconds + whole.steps * short.step_seconds)
+    """Yield the runs of a cell, with the times that they would take on their link, and without slow motion."""
+    if trial.system in HOOKS:
+        for timed in (replace(trial, is_scaled=is_scaled) for is_scaled in (False, True)):
+            if (short := _find(results, timed)) and (whole := _find(results, replace(timed, link=""))):
+                step = short.step_seconds / (2 if timed.is_scaled else 1)
+                yield _retime(whole, whole.steps * short.step_seconds, step)
+    elif run := _find(results, trial):
+        paced, alone = (_find(results, Trial(trial.recipe, trial.seed, hosts=count)) for count in (trial.hosts, 2))
+        assert paced is not None and alone is not None
+        factor = paced.step_seconds / alone.step_seconds
+        yield _retime(run, run.loop_seconds / factor, run.late_seconds / factor)
 
 
-def _describe(results: Sequence[Result], recipe: str, system: str, link: str) -> tuple[str, ...] | None:
-    rows: list[tuple[Any, ...]] = []
-    for alone in (x for x in results if x.trial == Trial(recipe, x.trial.seed)):
-        if tries := list(_list_tries(results, Trial(recipe, alone.trial.seed, system, link))):
-            run = max(tries, key=lambda one: time_alone(results, one) / one.seconds)
-            rows.append((run.seconds, run.loss, run.loss / alone.loss - 1, time_alone(results, run) / run.seconds, run))
-    if not rows:
+def _retime(run: Result, loop_seconds: float, late_seconds: float) -> Result:
+    return replace(run, seconds=run.seconds - run.loop_seconds + loop_seconds, late_seconds=late_seconds)
+
+
+class Summary(NamedTuple):
+    """The medians of a cell over its seeds. ``change`` is that of the loss, beside the script alone."""
+
+    seconds: float
+    loss: float
+    change: float
+    speedup: float
+    late_speedup: float
+    runs: Sequence[Result]
+
+
+def summarize(results: Sequence[Result], cell: Trial) -> Summary | None:
+    runs = []
+    figures = []
+    for alone in (x for x in results if x.trial == Trial(cell.recipe, x.trial.seed)):
+        if tries := list(_list_tries(results, replace(cell, seed=alone.trial.seed))):
+            runs.append(run := max(tries, key=lambda one: time_alone(results, one) / one.seconds))
+            speedups = time_alone(results, run) / run.seconds, alone.late_seconds / run.late_seconds
+            figures.append((run.seconds, run.loss, run.loss / alone.loss - 1, *speedups))
+    if not runs:
         return None
-    seconds, loss, change, speedup = (median(row[column] for row in rows) for column in range(4))
-    name = f"DDP, {system}" if system in _HOOKS else system
-    first = rows[0][-1]
-    notes = "twice the batch" if first.trial.is_scaled else "; ".join(first.said)
-    figures = f"{seconds:,.0f}", f"{loss:.4f}", f"{change:+.1%}", f"{speedup:.2f}" if speedup else "unknown"
-    return _TITLES[recipe], link, name, str(len(rows)), *figures, notes
+    seconds, loss, change, speedup, late_speedup = map(median, zip(*figures, strict=True))
+    return Summary(seconds, loss, change, speedup, late_speedup, runs)
+
+
+def _list_rows(results: Sequence[Result]) -> Iterator[tuple[str, ...]]:
+    for recipe, title in TITLES.items():
+        cells = [Trial(recipe, 0), Trial(recipe, 0, FASTEST, GIGABIT, hosts=4)]
+        cells += [Trial(recipe, 0, system, link) for link in (GIGABIT, SLOW) for system in (JOINED, FASTEST, *HOOKS)]
+        for cell in cells:
+            if (found := summarize(results, cell)) is None:
+                continue
+            first = found.runs[0]
+            yield (
+                title,
+                cell.link and f"{cell.hosts} at {cell.link}",
+                f"DDP, {cell.system}" if cell.system in HOOKS else cell.system,
+                str(len(found.runs)),
+                f"{found.seconds:,.0f}",
+                f"{found.loss:.4f}",
+                f"{found.change:+.1%}",
+                f"{found.speedup:.2f}" if found.speedup else "unknown",
+                f"{found.late_speedup:.2f}",
+                "twice the batch" if first.trial.is_scaled else "; ".join(first.said),
+            )
 
 
 def main() -> None:
@@ -222,19 +276,21 @@ def main() -> None:
     options, where = pages.parse(parser), machine()
     if options.data is None:
         parser.error("name the folder of the data with --data")
-    os.environ.update(OMP_NUM_THREADS="1", PYTHONPATH=str(Path(__file__).parents[2]))
+    if not options.quick:
+        train_real.download_encoder()
+    os.environ.update(HF_HUB_OFFLINE="1", OMP_NUM_THREADS="1", PYTHONPATH=str(Path(__file__).parents[2]))
     finished = FinishedRuns(options.folder / "time-to-loss.jsonl", Result)
     runner = Runner(options.data.resolve(), finished, stop=2 * _TIMED_STEPS * options.quick)
     deadline = time.monotonic() + 60 * options.minutes
     for trial in [Trial("wide_cnn", 0, FASTEST, GIGABIT)] if options.quick else list_trials(options.seeds):
         if time.monotonic() < deadline:
             runner.bracket(runner.measure(trial))
-    cells = [(ALONE, ""), *((system, link) for link in (GIGABIT, SLOW) for system in (JOINED, FASTEST, *_HOOKS))]
+    headers = "training", "hosts", "system", "seeds", "seconds", "loss", "beside alone", "speedup to it", "late speedup"
     table = Section(
-        title="Two hosts",
+        title="Results",
         about="Medians over the seeds. A row that is missing has not been run. The notes are those of the first seed.",
-        headers=("training", "link", "system", "seeds", "seconds", "loss", "beside alone", "speedup to it", "notes"),
-        cells=tuple(filter(None, (_describe(finished.all, recipe, *cell) for recipe in _TITLES for cell in cells))),
+        headers=(*headers, "notes"),
+        cells=tuple(_list_rows(finished.all)),
     )
     pages.write(options.folder, "time-to-loss", "The time to the same loss", _ABOUT, [table], where)
 

@@ -25,11 +25,21 @@ RESULT: Final = "result: "
 """A line that begins so has the figures, as JSON."""
 _ENCODER: Final = "sentence-transformers/all-MiniLM-L6-v2"
 _RANKS: Final = int(os.environ.get("WORLD_SIZE", "1"))
+_LORA_BATCH: Final = 8
+_LORA_ACCUMULATION: Final = 4
 _TEST_BATCH: Final = 77
 """It divides the number of test samples."""
 _POWER_SGD_FROM: Final = 2
 _BUCKET_MB: Final = {"PowerSGD": 100}
 """With several buckets, Gloo gets the all-reduces of that hook in another order on each rank."""
+
+
+def download_encoder() -> None:
+    """Fill the cache of Hugging Face, which the emulated hosts cannot reach."""
+    import transformers  # noqa: PLC0415  (slow to import)
+
+    transformers.AutoTokenizer.from_pretrained(_ENCODER)
+    transformers.AutoModel.from_pretrained(_ENCODER)
 
 
 def _compress(model: Any, hook: str) -> None:
@@ -40,10 +50,27 @@ def _compress(model: Any, hook: str) -> None:
         model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
 
 
+def _slow_down(model: nn.Module, seconds: float) -> None:
+    """Let the passes take these seconds for each sample. The first trained layer is the last of a backward pass."""
+    layers = (layer for layer in model.modules() if not any(True for _ in layer.children()))
+    first = next(layer for layer in layers if any(p.requires_grad for p in layer.parameters()))
+    compute = first.forward
+
+    def forward(x: torch.Tensor) -> Any:
+        end = time.perf_counter() + seconds * len(x)
+        if (output := compute(x)).requires_grad:
+            output.register_hook(lambda _: time.sleep(max(0.0, end - time.perf_counter())))
+        return output
+
+    if seconds:
+        first.forward = forward
+
+
 def _run_loop(options: argparse.Namespace, ends: list[float]) -> tuple[nn.Module, int, float]:
     """Return the model, the planned steps, and the held-out loss. ``ends`` gets the time of each step."""
     training = RECIPES[options.recipe](options.data)
     model = training.model
+    _slow_down(model, options.pace / training.batch_size)
     (optimizer,) = training.optimizers
     samples = TensorDataset(*training.data[0])
     growth = _RANKS if options.scaled else 1
@@ -70,7 +97,7 @@ def _run_loop(options: argparse.Namespace, ends: list[float]) -> tuple[nn.Module
 
 
 def _run_trainer(options: argparse.Namespace, ends: list[float]) -> tuple[nn.Module, int, float]:
-    import peft  # noqa: PLC0415  (slow to import)
+    import peft  # noqa: PLC0415
     import transformers  # noqa: PLC0415
 
     tokenizer = transformers.AutoTokenizer.from_pretrained(_ENCODER)
@@ -91,10 +118,11 @@ def _run_trainer(options: argparse.Namespace, ends: list[float]) -> tuple[nn.Mod
 
     encoder = transformers.AutoModelForSequenceClassification.from_pretrained(_ENCODER, num_labels=77)
     model = peft.get_peft_model(encoder, peft.LoraConfig(task_type="SEQ_CLS", r=16, lora_alpha=32))
+    _slow_down(model, options.pace / _LORA_BATCH / _LORA_ACCUMULATION)
     growth = _RANKS if options.scaled else 1
     arguments = transformers.TrainingArguments(
-        per_device_train_batch_size=8,
-        gradient_accumulation_steps=2 * growth // _RANKS,
+        per_device_train_batch_size=_LORA_BATCH,
+        gradient_accumulation_steps=_LORA_ACCUMULATION * growth // _RANKS,
         learning_rate=2e-3 * math.sqrt(growth),
         num_train_epochs=options.length,
         seed=options.seed,
@@ -120,6 +148,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--length", type=float, default=1.0, help="the part of the steps, with the whole schedule")
     parser.add_argument("--stop", type=int, default=0, help="only time so many steps")
+    parser.add_argument("--pace", type=float, default=0.0, help="slow the passes of a step down to these seconds")
     parser.add_argument("--hook", choices=["float16", "PowerSGD"], default="float16")
     parser.add_argument("--scaled", action="store_true", help="give each rank a whole batch, and scale the rate")
     options = parser.parse_args()
@@ -132,6 +161,7 @@ def main() -> None:
         "loss": loss,
         "steps": steps,
         "step_seconds": median(end - start for start, end in pairwise(ends[_POWER_SGD_FROM:])),
+        "late_seconds": (ends[-1] - ends[-1 - len(ends) // 4]) / (len(ends) // 4),
         "loop_seconds": ends[-1] - ends[0],
         "gradient_bytes": sum(p.nbytes for p in model.parameters() if p.requires_grad),
     }

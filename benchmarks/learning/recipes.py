@@ -2,7 +2,7 @@
 
 The optimizers, their rates and their schedules are those of public recipes; ``tuned.py`` has the best rates. Models,
 batches and epochs are cut down so that a training takes about a minute of one core, or less. Those of
-``headline/time_to_loss.py`` take up to ten, so that turns can repay their start.
+``headline/time_to_loss.py`` take up to five, so that turns can repay their start.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ import re
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
@@ -29,6 +30,7 @@ from torch.utils.data import DataLoader, TensorDataset
 Split: TypeAlias = tuple[Tensor, Tensor]
 _BERT: Final = "google/bert_uncased_L-2_H-128_A-2"
 _CHARACTERS, _CONTEXT = 65, 32
+_HELD_OUT_CHARACTERS: Final = 66_000
 
 
 def _cross_entropy(model: nn.Module, x: Tensor, y: Tensor) -> Tensor:
@@ -94,11 +96,22 @@ def _clothes(folder: Path, count: int, held_out: int = 4000) -> tuple[Split, Spl
     return split("train", count), split("t10k", held_out)
 
 
+def _read_characters(folder: Path) -> Any:
+    return torch.tensor(list((folder / "shakespeare" / "input.txt").read_bytes())).unique(return_inverse=True)[1]
+
+
 @cache
 def _plays(folder: Path) -> tuple[Split, Split]:
-    text = torch.tensor(list((folder / "shakespeare" / "input.txt").read_bytes())).unique(return_inverse=True)[1]
-    rows = text.unfold(0, _CONTEXT + 1, _CONTEXT + 1)
+    rows = _read_characters(folder).unfold(0, _CONTEXT + 1, _CONTEXT + 1)
     return (rows[:-2000, :-1], rows[:-2000, 1:]), (rows[-2000:, :-1], rows[-2000:, 1:])
+
+
+def _windows(folder: Path, context: int, stride: int) -> tuple[Split, Split]:
+    """The training samples overlap each other, but not the held-out text."""
+    text = _read_characters(folder)
+    train = text[:-_HELD_OUT_CHARACTERS].unfold(0, context + 1, stride)
+    test = text[-_HELD_OUT_CHARACTERS:].unfold(0, context + 1, context + 1)
+    return (train[:, :-1], train[:, 1:]), (test[:, :-1], test[:, 1:])
 
 
 @cache
@@ -148,16 +161,16 @@ class _Lstm(nn.Module):
 
 
 class _Gpt(nn.Module):
-    def __init__(self, width: int = 48) -> None:
+    def __init__(self, width: int = 48, context: int = _CONTEXT) -> None:
         super().__init__()
         self.embed = nn.Embedding(_CHARACTERS, width)
-        self.positions = nn.Parameter(torch.empty(_CONTEXT, width))
+        self.positions = nn.Parameter(torch.empty(context, width))
         self.blocks = nn.ModuleList(
             nn.TransformerEncoderLayer(width, 2, 4 * width, 0.0, "gelu", batch_first=True, norm_first=True, bias=False)
             for _ in range(2)
         )
         self.head = nn.Sequential(nn.LayerNorm(width, bias=False), nn.Linear(width, _CHARACTERS, bias=False))
-        self.mask = nn.Transformer.generate_square_subsequent_mask(_CONTEXT)
+        self.mask = nn.Transformer.generate_square_subsequent_mask(context)
         for p in _matrices(self):
             nn.init.normal_(p, std=0.02)
 
@@ -438,42 +451,42 @@ def bag(folder: Path) -> Training:
     return Training(model, [Adam(model.parameters(), 0.01, fused=True)], (split("train"), split("test")), 32, 4)
 
 
-def wide_cnn(folder: Path) -> Training:
+def wide_cnn(folder: Path, width: int = 64) -> Training:
     """CNN with batch norm and steps as long as a GPU's: SGD with momentum and a cosine schedule"""
     model = nn.Sequential()
-    for inputs, outputs, stride in (1, 48, 1), (48, 96, 2), (96, 96, 1), (96, 128, 2):
+    widths = 1, width, 2 * width, 2 * width, 3 * width
+    for (inputs, outputs), stride in zip(pairwise(widths), (1, 2, 1, 2), strict=True):
         model.extend([nn.Conv2d(inputs, outputs, 3, stride, 1, bias=False), nn.BatchNorm2d(outputs), nn.ReLU()])
-    model.extend([nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(128, 10)])
+    model.extend([nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(widths[-1], 10)])
     optimizer = SGD(model.parameters(), 0.03, 0.9, weight_decay=5e-4)
-    return Training(model, [optimizer], _clothes(folder, 60000, 10000), 64, 7, _cosine)
+    return Training(model, [optimizer], _clothes(folder, 60000, 10000), 64, 3, _cosine)
 
 
 def high_momentum(folder: Path) -> Training:
-    """The same with a momentum of 0.99, and a tenth of the rate"""
-    training = wide_cnn(folder)
+    """A narrower one with a momentum of 0.99, and a tenth of the rate"""
+    training = wide_cnn(folder, 48)
     training.optimizers = [SGD(training.model.parameters(), 0.003, 0.99, weight_decay=5e-4)]
     return training
 
 
 def wide_gpt(folder: Path) -> Training:
-    """GPT with steps as long as a GPU's: AdamW with warm-up, a cosine schedule and clipping"""
+    """GPT with steps as long as a GPU's: AdamW with warm-up, a cosine schedule and clipping, for one long epoch"""
 
     def schedule(step: int, steps: int) -> float:
         return min((step + 1) / 50, _cosine(step, steps))
 
-    model = _Gpt(192)
+    model = _Gpt(192, context=64)
     optimizer = AdamW(model.parameters(), 0.002, (0.9, 0.99), fused=True)
-    return Training(model, [optimizer], _plays(folder), 16, 4, schedule, max_norm=1)
+    return Training(model, [optimizer], _windows(folder, 64, stride=21), 16, 1, schedule, max_norm=1)
 
 
 def large_batch(folder: Path) -> Training:
     """A narrow GPT whose batches are so large that their gradients have little noise"""
-    training = wide_gpt(folder)
-    training.model = _Gpt(24)
-    training.optimizers = [AdamW(training.model.parameters(), 0.006, (0.9, 0.99), fused=True)]
-    training.batch_size = 256
-    training.epochs = 32
-    return training
+    model = _Gpt(24)
+    optimizer = AdamW(model.parameters(), 0.006, (0.9, 0.99), fused=True)
+    return replace(
+        wide_gpt(folder), model=model, optimizers=[optimizer], data=_plays(folder), batch_size=256, epochs=24
+    )
 
 
 _NETWORKS: Final = (bert, lstm, batch_norm, muon, lora, gpt, adadelta, vae, policy, post_norm, muon_regression)
