@@ -9,6 +9,7 @@ import os
 import shutil
 import time
 from collections.abc import Callable, Iterator
+from itertools import pairwise
 from pathlib import Path
 from threading import Event, Timer
 from types import SimpleNamespace
@@ -293,7 +294,7 @@ def test_a_checkpoint_is_requested_once_when_no_message_has_arrived_for_a_moment
     for _ in MessageShard(loader, group=Saving()):
         events.append("batch")
     assert "checkpoint batch" in " ".join(events)
-    assert "checkpoint checkpoint" not in " ".join(events)
+    assert ("checkpoint", "checkpoint") not in pairwise(events)
 
 
 def test_the_others_hear_from_an_agent_that_waits_for_messages(monkeypatch: pytest.MonkeyPatch) -> None:

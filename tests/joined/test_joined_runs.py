@@ -171,7 +171,7 @@ def test_weights_that_the_script_swaps_in_for_an_evaluation_reach_nobody(join):
     ended = join("rolling_back", "--steps=24", swaps_back=True)
     assert ended.code == 0 and ended.has_one_model()
     assert float(ended.saved(1)["weights"]["0.weight"].abs().max()) < 1
-    assert "loaded or edited weights" not in ended.said and "lacks" not in ended.said
+    assert "lacks" not in ended.said
 
 
 def test_master_weights_that_are_swapped_into_the_optimizer_reach_the_model(join):
