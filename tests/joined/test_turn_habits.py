@@ -131,6 +131,21 @@ def criticizing(model, optimizer, period):
             of_generator.step()
 
 
+def clearing_afterward(model, optimizer, period):
+    """The generator's gradients stay as they are from one of its steps to the next."""
+    model.generator = nn.Linear(1, 1)
+    of_generator = torch.optim.SGD(model.generator.parameters(), 1.0)
+    for number, batch in enumerate(epochs(), 1):
+        fake = model.generator(batch["x"])
+        step(model, optimizer, batch)
+        if not number % period:
+            (-fake.mean()).backward()
+            if (gradient := model.generator.bias.grad) is not None:
+                COUNTS["largest gradient"] = max(COUNTS["largest gradient"], -gradient.item())
+            of_generator.step()
+            of_generator.zero_grad()
+
+
 class Recomputed(nn.Sequential):
     def forward(self, x):
         return checkpoint(super().forward, x, use_reentrant=False)
@@ -221,6 +236,19 @@ def overflowing(model, optimizer):
         scaler.update()
 
 
+def guarding(model, optimizer):
+    scaler = torch.amp.GradScaler("cpu")
+    for batch in epochs():
+        optimizer.zero_grad()
+        scaler.scale(model(**batch)["loss"] * (1e38 if BAD in batch["index"] else 1)).backward()
+        scaler.unscale_(optimizer)
+        if nn.utils.clip_grad_norm_(model.parameters(), 1e6).isfinite():
+            scaler.step(optimizer)
+        else:
+            COUNTS["skipped"] += 1
+        scaler.update()
+
+
 def manual(model, optimizer, period):
     from lightning import LightningModule, Trainer
 
@@ -303,6 +331,19 @@ def test_each_sample_is_trained_once(run, loop, options, arguments):
 def test_a_bad_batch_that_one_machine_sees_changes_only_a_neighbor(run, loop, passes):
     weight = read_equal_weights(run(loop, TURNS))["weight"]
     assert weight[BAD] == 0 and weight.ne(passes).sum() <= 2 * BATCH * passes
+
+
+def test_a_loop_that_guards_the_step_of_its_scaler_skips_only_for_the_bad_batch(run):
+    ended = run("guarding", TURNS)
+    assert read_equal_weights(ended)["weight"][BAD] == 0 and "again" not in ended.said
+    assert 0 < ended.saved(0)["skipped"] <= 2 * EPOCHS
+
+
+@pytest.mark.parametrize("period", [3, 5])
+def test_what_an_idle_step_shows_does_not_get_into_the_update_of_an_optimizer_that_has_rested(run, period):
+    ended = run("clearing_afterward", TURNS, period=period)
+    read_equal_weights(ended)
+    assert ended.saved(0)["largest gradient"] == pytest.approx(1)
 
 
 def test_a_loop_that_only_seems_to_draw_ahead_ends_the_turns_of_its_pass(run):

@@ -43,7 +43,9 @@ class RepeatedClips:
         self._repeated_step = step
         if not self._calls:
             return torch.zeros(())
-        norm, limit = self._calls[self._repeated % len(self._calls)]
+        # After a norm that was not finite, the loop may have made the same step with another batch.
+        calls = [(norm, limit) for norm, limit in self._calls if norm.isfinite()] or self._calls
+        norm, limit = calls[self._repeated % len(calls)]
         _scale(parameters, _find_factor(norm, limit))
         self._applied.append(([*map(ref, parameters)], norm, limit))
         return norm.clone()

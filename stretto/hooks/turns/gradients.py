@@ -27,6 +27,7 @@ class TurnGradients:
         self._rank = rank
         self._controller = controller
         self._latest: list[tuple[Tensor, Tensor]] = []  # An idle step shows them, since a loop may log their norm.
+        self._shown: set[Tensor] = set()  # The parameters that have got such a gradient.
         self._sum = EarlierSum()
         self._summed_step = 0
         self._clips = RepeatedClips()
@@ -38,16 +39,22 @@ class TurnGradients:
 
     def install(self) -> None:
         points.CLIP_VALUE.set(Feature.TURN_TAKING, self._call_if_updating)
-        points.UNSCALE.set(Feature.TURN_TAKING, self._call_if_updating)
+        points.UNSCALE.set(Feature.TURN_TAKING, self._unscale)
         points.SCALER_STEP.set(Feature.TURN_TAKING, self._step_scaler)
         points.SCALER_UPDATE.set(Feature.TURN_TAKING, self._update_scale)
 
     def begin_computing(self) -> None:
         """Free the memory that the step needs."""
+        self.take_back()
         self._latest = []
         self._clips.forget_gradients()
         if (turn := self._controller.orders.turn) is None or not turn.earlier:
             self._sum = EarlierSum()
+
+    def take_back(self) -> None:
+        """Remove what idle steps have shown. The loop does not clear the gradients of an optimizer that has rested."""
+        while self._shown:
+            self._shown.pop().grad = None
 
     def make_room(self) -> None:
         """Move what ``zero_grad()`` has dropped to the host, before a model computes, as for an evaluation."""
@@ -65,6 +72,7 @@ class TurnGradients:
         for p, gradient in self._latest:
             if p.grad is None and p.requires_grad:
                 p.grad = gradient
+                self._shown.add(p)
         self._clips.undo()
 
     def compute(self, proceed: Function, /, *args: Any, **kwargs: Any) -> None:
@@ -72,6 +80,7 @@ class TurnGradients:
         controller = self._controller
         is_own_turn = controller.orders.turn is not None and not controller.work.is_idle
         adds_sum = is_own_turn and self._summed_step != controller.counter.current_step
+        self.take_back()
         self._latest = []
         with self._sum.added_in_backward() if adds_sum else nullcontext():
             proceed(*args, **kwargs)
@@ -100,6 +109,11 @@ class TurnGradients:
         has_turns = self._controller.orders.expects_turns
         self._clips.record(step, parameters if has_turns else [], norm, max_norm)
         return norm
+
+    def _unscale(self, proceed: Function, /, *args: Any, **kwargs: Any) -> None:
+        """A loop may leave out the scaler's step after this, and still update the scale."""
+        self._has_bypassed_scaler = self._controller.all_reduce.skips_update
+        self._call_if_updating(proceed, *args, **kwargs)
 
     def _step_scaler(self, proceed: Function, scaler: Any, /, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         self._has_bypassed_scaler = self._controller.all_reduce.skips_update

@@ -182,6 +182,7 @@ class TurnsWithLoader:
     def backward(self, proceed: Function, /, *args: Any, **kwargs: Any) -> None:
         self._has_gradients = True
         if self._step is None:
+            self._gradients.take_back()
             proceed(*args, **kwargs)
         elif self._controller.work.is_idle and self._outputs.pop_may_skip_backward():
             if is_ordinary(*args, **kwargs):
