@@ -44,6 +44,20 @@ def test_a_machine_that_is_wrong_in_most_steps_is_faulty(can_recompute):
     assert (1 in found[0].counted) == any(verdict.doubtful for verdict in found) == (not can_recompute)
 
 
+@pytest.mark.parametrize(
+    "place",
+    [lambda n: {"step": 4 * (n + 1), "steps": 4}, lambda n: {"step": 5, "ordinal": n}],
+    ids=["between idle steps", "in a loop that skips bad updates"],
+)
+def test_a_machine_that_is_always_wrong_is_faulty_however_the_steps_advance(place):
+    state = RunState()
+    for number in range(8):
+        offers = {machine: offer(machine, norm=norm, **place(number)) for machine, norm in enumerate([1.0, math.nan])}
+        verdict = judge(offers, state.all_reduce)
+        state = apply(state, verdict.event)
+    assert verdict.faulty == [1]
+
+
 def test_a_scaler_gets_the_first_overflows_and_later_ones_are_recomputed():
     found = list(verdicts(lambda machine, _: math.nan if machine else 1.0, 6, scaler=SCALER, can_recompute=True))
     assert [1 in verdict.counted for verdict in found] == [True] * 3 + [False] * 3

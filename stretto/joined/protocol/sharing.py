@@ -110,9 +110,9 @@ class Suspicion(Struct, frozen=True):
     score: float = 0.0
     last_step: int = 0
 
-    def before(self, step: int) -> float:
-        """Return the score before a later step. Each sound step takes half a point off, so chance does not add up."""
-        return max(0.0, self.score - max(0, step - 1 - self.last_step) / 2)
+    def before(self, step: int, steps_per_update: int) -> float:
+        """Return the score before a later step. Each sound update takes half a point off, so chance does not add up."""
+        return max(0.0, self.score - max(0.0, (step - self.last_step) / steps_per_update - 1) / 2)
 
 
 class AllReduceState(Struct, frozen=True, kw_only=True):

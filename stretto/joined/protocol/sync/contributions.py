@@ -79,7 +79,10 @@ def judge(offers: Offers, state: AllReduceState) -> Judgment:
     record = dict(state.suspects)
     for machine in suspects:
         earlier = record.get(machine, Suspicion())
-        record[machine] = Suspicion(earlier.before(step) + (step != earlier.last_step), step)
+        offer = offers[machine]
+        is_repeated = offer.ordinal >= offer.all_reduces  # A loop that skips bad updates stays in its step.
+        counts = step != earlier.last_step or is_repeated
+        record[machine] = Suspicion(earlier.before(step, offer.steps) + counts, step)
     limit = _REFUTED if replaced else _FAULTY
     # Large gradients that nobody has checked are in the model. So are the steps that a false overflow has skipped.
     harmful = [m for m in suspects if (_has_overflowed(offers[m]) if replaced else math.isfinite(offers[m].norm))]
@@ -109,7 +112,7 @@ def _has_overflowed(offer: Gradients) -> bool:
 
 
 def _is_left_to_scaler(offer: Gradients, suspicion: Suspicion) -> bool:
-    return _has_overflowed(offer) and suspicion.before(offer.global_step) < _DOUBTFUL
+    return _has_overflowed(offer) and suspicion.before(offer.global_step, offer.steps) < _DOUBTFUL
 
 
 def _find_replaced(offers: Offers) -> dict[int, Gradients]:
