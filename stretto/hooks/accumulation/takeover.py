@@ -65,7 +65,7 @@ class RecordedPass:
         modules = self._tape.list_modules()
         with suppress(Exception), keeping_attributes(modules):  # (with another switch, a size may not fit)
             for module in modules:
-                ModuleState(module, is_deep=True).apply()
+                ModuleState(module).apply()
             return self._value is not None and self.repeat().allclose(self._value, _ROUNDING, 0, equal_nan=True)
         return False
 

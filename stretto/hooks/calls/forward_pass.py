@@ -128,7 +128,7 @@ class ForwardPass:
         try:
             with keeping_attributes(self.modules):
                 for module in self.modules:
-                    ModuleState(module, is_deep=True).apply()
+                    ModuleState(module).apply()
                 yield
         finally:
             generators.restore()

@@ -21,21 +21,20 @@ _OF_PYTORCH: Final = frozenset(vars(nn.Module())) - {"training", BUFFERS}
 class ModuleState:
     """The attributes of all layers, such as ``training``, or a ``width`` that the loop sets.
 
-    If it ``is_deep``, it also has copies of their lists, their dicts, and their small tensors and buffers.
+    It has copies of their lists, their dicts, and their small tensors and buffers.
     """
 
-    def __init__(self, module: nn.Module, *, is_deep: bool = False) -> None:
-        self._copy = _copy_attributes if is_deep else dict.copy
-        self._layers = [(layer, self._copy(vars(layer))) for layer in walk_modules(module)]
+    def __init__(self, module: nn.Module) -> None:
+        self._layers = [(layer, _copy_attributes(vars(layer))) for layer in walk_modules(module)]
 
     def apply(self) -> None:
         for layer, attributes in self._layers:
-            vars(layer).update(self._copy(attributes))
+            vars(layer).update(_copy_attributes(attributes))
 
 
 @contextmanager
 def keeping_attributes(modules: Iterable[nn.Module]) -> Iterator[None]:
-    """Afterward, the modules have the same objects as before. A deep state that is applied inside protects those."""
+    """Afterward, the modules have the same objects as before. A state that is applied inside protects those."""
     kept = [(vars(layer), vars(layer).copy()) for module in modules for layer in walk_modules(module)]
     try:
         yield
@@ -47,7 +46,7 @@ def keeping_attributes(modules: Iterable[nn.Module]) -> Iterator[None]:
 
 
 def is_copied(value: object) -> bool:
-    """Return whether a deep state has a copy of this attribute or buffer, or needs none."""
+    """Return whether a :class:`ModuleState` has a copy of this attribute or buffer, or needs none."""
     if isinstance(value, Tensor):
         return type(value) is Tensor and value.numel() <= _SMALL and not value.requires_grad
     return type(value) in (*_CONTAINERS, tuple, int, float)

@@ -114,7 +114,7 @@ class Recording(TorchFunctionMode):
             recorded,
             targets=[self._numbers.get(x, -1) for x in list_tensors(changed)],
             generators=GeneratorStates(),
-            state=None if call.module is None else ModuleState(call.module, is_deep=True),
+            state=None if call.module is None else ModuleState(call.module),
             follows_read=self._has_read,
             side_effect="a generator" if any(isinstance(x, torch.Generator) for x in call.leaves) else "",
         )
