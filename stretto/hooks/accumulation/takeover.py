@@ -13,7 +13,7 @@ from typing import Final
 
 from torch import Tensor
 
-from ..calls.module_state import ModuleState, keeping_attributes
+from ..calls.module_state import keeping_attributes
 from ..calls.tracked import Slot
 from ..data.seeded_generators import SeededGenerators
 from .forward_state import ForwardState
@@ -64,8 +64,6 @@ class RecordedPass:
         """Return whether repeating it gives the same loss. The statistics of batch norm stay as they are."""
         modules = self._tape.list_modules()
         with suppress(Exception), keeping_attributes(modules):  # (with another switch, a size may not fit)
-            for module in modules:
-                ModuleState(module).apply()
             return self._value is not None and self.repeat().allclose(self._value, _ROUNDING, 0, equal_nan=True)
         return False
 

@@ -127,8 +127,6 @@ class ForwardPass:
         generators = GeneratorStates()
         try:
             with keeping_attributes(self.modules):
-                for module in self.modules:
-                    ModuleState(module).apply()
                 yield
         finally:
             generators.restore()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
@@ -33,10 +33,12 @@ class ModuleState:
 
 
 @contextmanager
-def keeping_attributes(modules: Iterable[nn.Module]) -> Iterator[None]:
-    """Afterward, the modules have the same objects as before. A state that is applied inside protects those."""
+def keeping_attributes(modules: Sequence[nn.Module]) -> Iterator[None]:
+    """Inside, the modules have the copies of a :class:`ModuleState`. Afterward, they have their own objects again."""
     kept = [(vars(layer), vars(layer).copy()) for module in modules for layer in walk_modules(module)]
     try:
+        for module in modules:
+            ModuleState(module).apply()
         yield
     finally:
         for attributes, before in kept:
