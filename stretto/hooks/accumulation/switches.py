@@ -10,7 +10,7 @@ from weakref import ref
 
 from torch import Tensor, nn
 
-from ..calls.module_state import is_copied
+from ..calls.module_state import is_copied, replace_items
 from ..shared.torch_internals import NormBase, own_buffers, walk_modules
 
 _OF_PYTORCH: Final = frozenset(vars(nn.Module())) - {"training"}
@@ -46,7 +46,7 @@ class Switches:
                 if all(map(_are_same, map(_read, stores), earlier)):
                     continue
                 for store, values in zip(stores, earlier, strict=True):
-                    undo.callback(_replace, store, store.copy())
+                    undo.callback(replace_items, store, store.copy())
                     for name in _read(store).keys() - values.keys():
                         if hasattr(type(layer), name):  # The default of its class has applied.
                             del store[name]
@@ -78,9 +78,3 @@ def _are_same(first: dict[str, Any], second: dict[str, Any]) -> bool:
     return first.keys() == second.keys() and all(
         x is y or (type(x) is type(y) is not Tensor and x == y) for x, y in pairs
     )
-
-
-def _replace(store: dict[str, Any], values: dict[str, Any]) -> None:
-    store.update(values)
-    for name in store.keys() - values.keys():
-        del store[name]

@@ -42,9 +42,13 @@ def keeping_attributes(modules: Sequence[nn.Module]) -> Iterator[None]:
         yield
     finally:
         for attributes, before in kept:
-            attributes.update(before)
-            for name in attributes.keys() - before:
-                del attributes[name]
+            replace_items(attributes, before)
+
+
+def replace_items(store: dict[str, Any], values: dict[str, Any]) -> None:
+    store.update(values)
+    for name in store.keys() - values.keys():
+        del store[name]
 
 
 def is_copied(value: object) -> bool:
