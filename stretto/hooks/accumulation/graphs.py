@@ -7,19 +7,13 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, NoReturn
 
+from ..calls.gradients import walk_graph
 from ..calls.trees import leaves
 
 
 def find_nodes(roots: Iterable[Any]) -> set[Any]:
     """Return the operations behind these values of ``grad_fn``."""
-    found = set()
-    waiting = list(roots)
-    while waiting:
-        node = waiting.pop()
-        if node is not None and node not in found and node.next_functions:
-            found.add(node)
-            waiting += [parent for parent, _ in node.next_functions]
-    return found
+    return {node for node in walk_graph(roots) if node.next_functions}
 
 
 def free_activations(root: Any) -> None:

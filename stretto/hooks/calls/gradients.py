@@ -14,15 +14,20 @@ from ..shared.torch_internals import has_process_group
 from .parking import giving_back
 
 
-def find_leaves(loss: Tensor) -> list[Tensor]:
-    """Return the tensors that get a gradient, but not those inside a reentrant checkpoint."""
-    seen: dict[Any, None] = {}
-    waiting: list[Any] = [loss.grad_fn]
+def walk_graph(roots: Iterable[Any]) -> Iterator[Any]:
+    """Yield each node of the autograd graph behind these values of ``grad_fn`` once."""
+    seen = set()
+    waiting = list(roots)
     while waiting:
         if (node := waiting.pop()) is not None and node not in seen:
-            seen[node] = None
+            seen.add(node)
+            yield node
             waiting += [parent for parent, _ in node.next_functions]
-    return [node.variable for node in seen if type(node).__name__ == "AccumulateGrad"]
+
+
+def find_leaves(loss: Tensor) -> list[Tensor]:
+    """Return the tensors that get a gradient, but not those inside a reentrant checkpoint."""
+    return [node.variable for node in walk_graph([loss.grad_fn]) if type(node).__name__ == "AccumulateGrad"]
 
 
 @contextmanager

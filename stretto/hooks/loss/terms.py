@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from torch import Tensor
 
+from ..calls.gradients import walk_graph
 from .trace import MARK, Mark
 
 _REDUCTIONS: Final = re.compile(r"Sum|Mean|NllLoss(2D)?|(Mse|SmoothL1|Huber|\w+Margin)Loss|BinaryCrossEntropy\w*")
@@ -88,7 +89,7 @@ def _find_formula(node: Any) -> Formula:
     name = _name(node)
     mark: Mark | None = node.metadata.get(MARK)
     if mark is None:
-        if _has_marks(node):
+        if any(MARK in one.metadata for one in walk_graph([node])):
             raise ObstacleError(f"its loss cannot be followed through {name}")
         return _find_penalty(node)
     if not mark.mixed_by:
@@ -116,18 +117,6 @@ def _find_penalty(node: Any) -> Formula:
     operands = _list_operands(node)
     has_factor = _name(node) in ("Mul", "Div") and operands[0] and not any(operands[1:])
     return Formula(_name(node), tuple(one and _find_penalty(one) for one in operands) if has_factor else ())
-
-
-def _has_marks(root: Any) -> bool:
-    seen = {root}
-    waiting = [root]
-    while waiting:
-        if MARK in (node := waiting.pop()).metadata:
-            return True
-        new = {one for one, _ in node.next_functions if one is not None} - seen
-        seen |= new
-        waiting += new
-    return False
 
 
 def read_terms(loss: Tensor, formula: Formula) -> list[Term] | None:
