@@ -8,10 +8,11 @@ from support.device_memory import SCALE
 from support.devices import DEVICE, in_fork, standin_only
 from torch import nn
 
-from stretto.hooks.accumulation.forward_passes import ForwardPasses, MicroBatchPlace
+from stretto.hooks.accumulation.forward_passes import ForwardPasses
 from stretto.hooks.accumulation.forward_state import ForwardState
 from stretto.hooks.accumulation.frozen import candidate
 from stretto.hooks.accumulation.frozen.calls import FrozenCalls
+from stretto.hooks.accumulation.micro_batch import MicroBatchPlace
 from stretto.hooks.accumulation.takeover import replacing_last
 from stretto.hooks.calls.parking import Parking, parked
 from stretto.hooks.intercept import points

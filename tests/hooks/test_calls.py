@@ -11,7 +11,7 @@ from support.divided_data import patches_are_undone
 from torch import nn
 
 from stretto.hooks.accumulation.forward_state import ForwardState
-from stretto.hooks.accumulation.micro_batch import MicroBatch
+from stretto.hooks.accumulation.micro_batch import MicroBatch, MicroBatchPlace
 from stretto.hooks.calls.call import Call
 from stretto.hooks.calls.effects import find_changes, read_effects
 from stretto.hooks.calls.outputs import Outputs
@@ -101,7 +101,7 @@ def test_a_deferred_micro_batch_is_computed_only_when_the_script_reads_it():
     model, state, computed = nn.Linear(3, 1), ForwardState(nullcontext, Shortcuts(), print), []
     model.register_forward_pre_hook(lambda *_: computed.append(1))
     for x in torch.randn(9, 4, 3):
-        batch = MicroBatch(state, 0, is_foreign=True, is_deferred=True, is_compared=False)
+        batch = MicroBatch(state, MicroBatchPlace(0, 0, is_foreign=True, is_compared=False), is_deferred=True)
         output = batch.on_call(call_of(model, x))
         batch.on_backward(output.mean(), is_skipped=True)
     assert len(computed) == 3

@@ -12,9 +12,10 @@ import torch.nn.functional as F
 from support.divided_data import patches_are_undone
 from torch import nn
 
-from stretto.hooks.accumulation.forward_passes import ForwardPasses, MicroBatchPlace
+from stretto.hooks.accumulation.forward_passes import ForwardPasses
 from stretto.hooks.accumulation.forward_state import ForwardState
 from stretto.hooks.accumulation.frozen.calls import FrozenCalls
+from stretto.hooks.accumulation.micro_batch import MicroBatchPlace
 from stretto.hooks.accumulation.takeover import Rehearsal
 from stretto.hooks.shared.errors import UsageError
 from stretto.hooks.shared.shortcut_use import Shortcuts

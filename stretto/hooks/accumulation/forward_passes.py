@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 from weakref import WeakSet
 
 import torch
@@ -18,17 +18,7 @@ from ..shared.torch_internals import before_each_compilation, has_hooks, has_par
 from . import graphs
 from .forward_state import ForwardState
 from .frozen.calls import FrozenCalls, make_now
-from .micro_batch import MicroBatch
-
-
-class MicroBatchPlace(NamedTuple):
-    """Where the next micro-batch lies. :class:`MicroBatch` explains the fields after the first."""
-
-    number: int
-    seed: int
-    is_foreign: bool
-    is_compared: bool
-    is_checked: bool = False
+from .micro_batch import MicroBatch, MicroBatchPlace
 
 
 class ForwardPasses:
@@ -109,14 +99,8 @@ class ForwardPasses:
         if earlier is not None and earlier.was_late:
             self._read_late.add(place.number)
         is_needed = earlier is None or place.is_checked or bool(need) or place.number in self._read_late
-        self._current = self._earlier[place.number] = MicroBatch(
-            self._state,
-            place.seed,
-            is_foreign=place.is_foreign,
-            is_deferred=place.is_foreign and not is_needed and self._state.may_defer(),
-            is_compared=place.is_compared,
-            is_checked=place.is_checked,
-        )
+        is_deferred = place.is_foreign and not is_needed and self._state.may_defer()
+        self._current = self._earlier[place.number] = MicroBatch(self._state, place, is_deferred=is_deferred)
 
     @property
     def is_inspected(self) -> bool:

@@ -25,9 +25,10 @@ from ..shared.seeds import derive_seed
 from ..shared.torch_internals import never_compiled
 from ..shared.unrecorded import unrecorded
 from ..step.divisions import choose_division
-from .forward_passes import ForwardPasses, MicroBatchPlace
+from .forward_passes import ForwardPasses
 from .forward_state import ForwardState
 from .frozen.calls import FrozenCalls
+from .micro_batch import MicroBatchPlace
 from .sums import OpenSum
 from .takeover import Rehearsal
 

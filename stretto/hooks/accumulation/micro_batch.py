@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from functools import cached_property, partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor
@@ -37,14 +37,25 @@ _MOST_CALLS: Final = 5000
 _UNTRACKED: Final = "the loss depends on the model through a hook, an attribute, compiled code or a custom Function"
 
 
-class MicroBatch:
-    """The script's calls, from one of the model until the first one after ``backward()``.
+class MicroBatchPlace(NamedTuple):
+    """Where a micro-batch lies.
 
-    Args:
+    Attributes:
         seed: of its random numbers, on whichever machine it is computed.
         is_foreign: whether it belongs to another machine.
-        is_checked: whether it may be repeated to compare its loss.
         is_compared: whether the machines compare its inputs.
+        is_checked: whether it may be repeated to compare its loss.
+    """
+
+    number: int
+    seed: int
+    is_foreign: bool
+    is_compared: bool
+    is_checked: bool = False
+
+
+class MicroBatch:
+    """The script's calls, from one of the model until the first one after ``backward()``.
 
     Attributes:
         was_late: whether it had to be computed after the weights had changed.
@@ -52,20 +63,10 @@ class MicroBatch:
         inputs: after ``backward()``, a number that is equal on machines that would compute the same loss.
     """
 
-    def __init__(
-        self,
-        state: ForwardState,
-        seed: int,
-        *,
-        is_foreign: bool,
-        is_deferred: bool,
-        is_compared: bool,
-        is_checked: bool = False,
-    ) -> None:
+    def __init__(self, state: ForwardState, place: MicroBatchPlace, *, is_deferred: bool) -> None:
         self._state = state
-        self._seed = seed
-        self._is_compared = is_compared
-        self._tape = Tape() if is_foreign or is_checked else None  # None once it lacks a call.
+        self._place = place
+        self._tape = Tape() if place.is_foreign or place.is_checked else None  # None once it lacks a call.
         self._slots: list[Slot] = []
         self._signatures = Counter[int]()
         self._calls = 0
@@ -85,7 +86,7 @@ class MicroBatch:
 
     @cached_property
     def _randomness(self) -> SeededGenerators:
-        return SeededGenerators(self._state.seeded, self._seed)
+        return SeededGenerators(self._state.seeded, self._place.seed)
 
     @property
     def need(self) -> str:
@@ -149,7 +150,8 @@ class MicroBatch:
         example = self._state.examples.find(key, sizes, is_module=call.module is not None)
         if example is None:
             self.compute()
-        lineage = Lineage([slot_of(x).lineage for x in call.tracked], call.sum_up_inputs() if self._is_compared else [])
+        inputs = call.sum_up_inputs() if self._place.is_compared else []
+        lineage = Lineage([slot_of(x).lineage for x in call.tracked], inputs)
         parking = None if self._tape is None else self._state.parking
         entry = Entry(call, key, lineage, self._state.draws.find_start(key), parking)
         if example is not None and self.is_deferred:
@@ -173,7 +175,7 @@ class MicroBatch:
         if is_plain(total := call.target) and not total.ndim and not self.has_backward:
             slot = Slot(total)
             slot.initial = total.clone()
-            slot.lineage.inputs += [total.detach().abs()] if self._is_compared else []
+            slot.lineage.inputs += [total.detach().abs()] if self._place.is_compared else []
             self._slots.append(slot)
             track(total, self, slot)
 
@@ -262,7 +264,7 @@ class MicroBatch:
         fulfill(call.leaves)
         if key is None:
             self.hand_over()
-        if self._is_compared and self._calls == 1:
+        if self._place.is_compared and self._calls == 1:
             self._untracked = Lineage([], call.sum_up_inputs())
         with self._state.busy():
             return call.make() if key is None else self._make_seeded(call, key, self._state.draws.find_start(key))
@@ -343,7 +345,7 @@ class MicroBatch:
         with released([loss]):
             value = None if self.is_deferred else loss.detach().clone()
         has_gradients = self.is_deferred or not self._has_other_graphs
-        return RecordedPass(self._state, self._seed, tape, slot_of(loss), value, has_gradients=has_gradients)
+        return RecordedPass(self._state, self._place.seed, tape, slot_of(loss), value, has_gradients=has_gradients)
 
     def take_recorded(self) -> RecordedPass | None:
         """Return its forward pass once, so that the inputs live no longer than the caller needs them."""

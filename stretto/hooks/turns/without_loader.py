@@ -10,8 +10,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from ..accumulation.forward_passes import ForwardPasses, MicroBatchPlace
+from ..accumulation.forward_passes import ForwardPasses
 from ..accumulation.forward_state import ForwardState
+from ..accumulation.micro_batch import MicroBatchPlace
 from ..calls.call import is_ordinary
 from ..data.random_streams import CommonState
 from ..data.rank_data import RankData
