@@ -48,29 +48,30 @@ class RankData:
         self.shortcuts = Shortcuts(settings.shortcut_file, settings.disabled_shortcuts)
         self._seed = options.seed
         self._say = say
-        self._choice = options.data
         self.controller = StepController(settings)
         shard = Interleaving(settings.machine, settings.shares or [1] * settings.machines)
         training = self.controller.training if settings.keeps_shuffle else None
-        streams = RandomStreams(settings.machine, training, demands_orders=options.gradient_bits is not None)
-        self._seat = Seat(settings.machine, settings.machines, streams, shard, self.controller, settings.fills_shares)
-        self._sources = Sources(self._choice, self._seat.streams)
-        self._progress = DataProgress()
+        self.streams = RandomStreams(settings.machine, training, demands_orders=options.gradient_bits is not None)
+        self._seat = Seat(
+            settings.machine, settings.machines, self.streams, shard, self.controller, settings.fills_shares
+        )
+        self._sources = Sources(options.data, self.streams)
+        self.progress = DataProgress()
         self._evaluated = 0
-        self._bookmark = Bookmark(self._progress, shard)
-        self.slices = Slices(self.controller, self._progress, self.shortcuts)
+        self._bookmark = Bookmark(self.progress, shard)
+        self.slices = Slices(self.controller, self.progress, self.shortcuts)
         self.slices.load_whole = self.load_whole_batch
-        self.loading = LazyLoading(self.controller, self._sources, self._seat.streams, say)
+        self.loading = LazyLoading(self.controller, self._sources, self.streams, say)
         self.on_epoch_end: Callable[[], None] = lambda: None
         """Called on all ranks when the script asks the training pass for a batch after its last one."""
         self.find_turn_obstacle: Callable[[], str] = lambda: NO_LOADER
-        self._watch = Watch(self._seat, self._sources, self._progress)
-        self.shuffle = ShuffleState(self._seat, self._progress, self._watch)
+        self._watch = Watch(self._seat, self._sources, self.progress)
+        self.shuffle = ShuffleState(self._seat, self.progress, self._watch)
         say = DataWarnings(say).say_once
-        self._choices = ChoiceChecks(self._seat, self._sources, self._progress, say, is_trusted=is_trusted)
-        self._resumes = ResumeChecks(self._seat, self._progress, self._bookmark, say, is_trusted=is_trusted)
-        self.comparisons = Comparisons(self._seat, self._progress, say, is_trusted=is_trusted)
-        self.collators = SlicedCollators(self._seat.streams)
+        self._choices = ChoiceChecks(self._seat, self._sources, self.progress, say, is_trusted=is_trusted)
+        self._resumes = ResumeChecks(self._seat, self.progress, self._bookmark, say, is_trusted=is_trusted)
+        self.comparisons = Comparisons(self._seat, self.progress, say, is_trusted=is_trusted)
+        self.collators = SlicedCollators(self.streams)
 
     def install(self, *, parent_has_optimizer: bool = False) -> None:
         """Seed this process like its counterparts on the other machines, and patch the loaders.
@@ -82,7 +83,7 @@ class RankData:
         loaders = Loaders(
             self._seat,
             self._sources,
-            self._progress,
+            self.progress,
             self.slices,
             self.loading,
             self._on_divide,
@@ -103,7 +104,7 @@ class RankData:
     def on_recipe(self, recipe: Recipe, loader: object = None) -> None:
         """Note what a framework is about to train, and on which loader."""
         self.controller.training.adopt_recipe(
-            replace(recipe, ranks=count_ranks()), has_told_length=self.has_divided_loader or self._progress.steps > 0
+            replace(recipe, ranks=count_ranks()), has_told_length=self.has_divided_loader or self.progress.steps > 0
         )
         self.name_training(loader)
 
@@ -139,12 +140,12 @@ class RankData:
         return self._sources.may_train
 
     def on_backward(self) -> None:
-        self._progress.on_training()
+        self.progress.on_training()
 
     @property
     def batches(self) -> int:
         """Those that all loaders have yielded, and those that divided evaluations have computed."""
-        return self._progress.batches + self._evaluated
+        return self.progress.batches + self._evaluated
 
     def on_evaluated_batch(self) -> None:
         """A divided evaluation computes many batches between two that its loader yields."""
@@ -158,14 +159,14 @@ class RankData:
         """
         used = self._watch.on_step(self._choices.warn_of_length)
         self.comparisons.on_step(used)
-        if self._choice != "own":
+        if self._sources.choice != "own":
             self._choices.on_step(used)
             self._bookmark.on_step(used)
             self._resumes.on_step()
 
     def on_resume(self, global_step: int) -> None:
         """Note, after the step with this number, that the training has begun with an optimizer's saved state."""
-        self._bookmark.loaded_steps = global_step - self._progress.steps
+        self._bookmark.loaded_steps = global_step - self.progress.steps
         self._resumes.on_resume()
 
     def before_sync(self) -> None:
@@ -183,11 +184,11 @@ class RankData:
             self._bookmark.follow(order)
         elif order is not None:
             self._follow_seed(order)
-        self._seat.streams.on_sync()
+        self.streams.on_sync()
 
     def _follow_seed(self, order: DataOrder) -> None:
-        self._seat.streams.give_up_orders()
-        if order.epoch == self._progress.epoch:
+        self.streams.give_up_orders()
+        if order.epoch == self.progress.epoch:
             if self._watch.adopt_seed(order.seed):
                 self.comparisons.on_adopted_seed()
             self._watch.leave_own_shuffle()
@@ -198,12 +199,12 @@ class RankData:
             fingerprints=self.comparisons.fingerprints(),
             samples=self.comparisons.samples,
             is_divided=self.is_divided,
-            steps_per_epoch=self._progress.steps_per_epoch,
-            max_shortening=self._progress.max_shortening,
+            steps_per_epoch=self.progress.steps_per_epoch,
+            max_shortening=self.progress.max_shortening,
             inputs=tuple(self.comparisons.inputs.digests),
             has_all_inputs=self.comparisons.inputs.is_done,
             probes=self.comparisons.probes,
-            has_other_data=self._progress.has_other_data,
+            has_other_data=self.progress.has_other_data,
             has_several_datasets=sum(source.trains for source in self._sources.all) > 1,
             is_resumed_inside_epoch=self._resumes.is_inside_epoch,
             skipping_sampler=self._resumes.find_skipping_sampler(),
@@ -222,7 +223,7 @@ class RankData:
     def recipe(self) -> Recipe:
         """The framework's recipe, with what the training loader has shown."""
         recipe = replace(self.controller.training.recipe, ranks=count_ranks())
-        if (current := self._progress.leading or self._progress.latest) is None:
+        if (current := self.progress.leading or self.progress.latest) is None:
             return recipe
         return self.slices.complete(replace(recipe, batch_size=current.batch_size or recipe.batch_size), current.source)
 
@@ -234,15 +235,11 @@ class RankData:
     def lacks_loader(self) -> bool:
         """Whether the script's own loop has made all steps so far without a ``DataLoader``."""
         training = self.controller.training
-        return self._progress.leading is None and not (training.recipe.framework or training.is_run_by_trainer)
-
-    @property
-    def progress(self) -> DataProgress:
-        return self._progress
+        return self.progress.leading is None and not (training.recipe.framework or training.is_run_by_trainer)
 
     @property
     def steps_per_epoch(self) -> int:
-        return self._progress.steps_per_epoch
+        return self.progress.steps_per_epoch
 
     @property
     def ends_epoch(self) -> bool:
@@ -250,21 +247,17 @@ class RankData:
 
         It is true for two steps of a pass if the first of them cannot know about the second.
         """
-        return self._progress.ends_epoch
+        return self.progress.ends_epoch
 
     @property
     def keeps_orders(self) -> bool:
         """Whether the loaders still draw from PyTorch's generator as they do alone."""
-        return self._seat.streams.keeps_orders
-
-    @property
-    def streams(self) -> RandomStreams:
-        return self._seat.streams
+        return self.streams.keeps_orders
 
     @property
     def is_divided(self) -> bool:
         """Whether a divided loader counts the epochs."""
-        return self._progress.leading is not None and self._progress.leading.divided
+        return self.progress.leading is not None and self.progress.leading.divided
 
     @property
     def has_divided_loader(self) -> bool:
@@ -274,19 +267,19 @@ class RankData:
     @property
     def shortening(self) -> float:
         """How many times as many steps the present epoch has on one machine. It is never too high."""
-        current = self._progress.leading
+        current = self.progress.leading
         inverse = float(1 / self._seat.interleaving.part)
         if current is None or not current.length:
             return inverse
         batches = inverse * (current.length - 1) + 1  # (this shard may have one batch more than the others)
         if current.samples and current.source.size:
             batches = current.source.size // current.stride
-        step = self._progress.batches_per_step
+        step = self.progress.batches_per_step
         return min(inverse, max(1.0, batches // step / -(-current.length // step)))
 
     @property
     def place(self) -> Place:
-        return self._progress.place
+        return self.progress.place
 
     @property
     def left_out_steps(self) -> int:
@@ -307,7 +300,7 @@ class RankData:
         self._watch.on_start(current)
 
     def _on_finish(self, current: Pass) -> None:
-        if self._progress.has_ended(current):
+        if self.progress.has_ended(current):
             self.on_epoch_end()
         self._watch.pause_after(current)
         self._choices.on_finish(current)
