@@ -55,7 +55,10 @@ def seed_process(seed: int) -> None:
 
 def separate_worker(machine: int) -> None:
     """Give a data worker other random numbers than its counterparts on the other machines."""
-    seed = derive_seed(int(torch.randint(_WORD, (), device="cpu")), machine) % _WORD
+    seed_globally(derive_seed(int(torch.randint(_WORD, (), device="cpu")), machine) % _WORD)
+
+
+def seed_globally(seed: int) -> None:
     random.seed(seed)
     torch.default_generator.manual_seed(seed)
     if HAS_NUMPY:

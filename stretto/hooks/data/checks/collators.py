@@ -11,10 +11,10 @@ from typing import Any, Final, TypeAlias
 import torch
 from torch.utils.data import DataLoader, default_collate, default_convert
 
-from ..random_streams import CommonState, RandomStreams
+from ..random_streams import CommonState, RandomStreams, seed_globally
 from ..single_batch import load_batch
 from ..sources import Source
-from .probes import has_position, list_fields, seed_globally
+from .probes import has_position, list_fields
 
 _CALLS: Final = 8
 _SAMPLES: Final = 4

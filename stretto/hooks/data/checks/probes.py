@@ -18,7 +18,7 @@ from ...intercept.entropy import ENTROPY
 from ...messages.data import Measure
 from ...shared.counters import read_counters
 from ...shared.optional_numpy import HAS_NUMPY, np
-from ..random_streams import CommonState, RandomStreams
+from ..random_streams import CommonState, RandomStreams, seed_globally
 
 _SAMPLES: Final = 12
 _FIELDS: Final = 8
@@ -174,13 +174,6 @@ class _Collate:
         texts = [x for _, x in list_fields(sample, "sample") if isinstance(x, str)]
         dataset = getattr(get_worker_info(), "dataset", None) if self.dataset is None else self.dataset
         return _Reading(_measure_sample(sample), texts, [*map(read_counters, _layers(dataset))])
-
-
-def seed_globally(seed: int) -> None:
-    random.seed(seed)
-    if HAS_NUMPY:
-        np.random.seed(seed)
-    torch.default_generator.manual_seed(seed)
 
 
 def _measure_sample(sample: object) -> dict[str, Measure]:
