@@ -146,6 +146,4 @@ class ForwardPasses:
 
 def _is_inspection(module: nn.Module, call: Call) -> bool:
     """Return whether a backward pass may serve an adversarial example, a saliency map or Grad-CAM."""
-    if any(x.requires_grad and x.is_leaf and not isinstance(x, nn.Parameter) for x in call.other_tensors):
-        return True
-    return not module.training and any(map(has_hooks, module.modules()))
+    return call.wants_input_gradient or (not module.training and any(map(has_hooks, module.modules())))

@@ -101,6 +101,10 @@ class Call:
         return [x for x in self.leaves if isinstance(x, Tensor) and type(x) is not Tracked]
 
     @property
+    def wants_input_gradient(self) -> bool:
+        return any(x.requires_grad and x.is_leaf and not isinstance(x, nn.Parameter) for x in self.other_tensors)
+
+    @property
     def target(self) -> Any:
         """The argument that it writes, if any."""
         return find_target(self.name, *self.arguments) if self.module is None else None

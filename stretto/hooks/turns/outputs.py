@@ -94,7 +94,7 @@ class TurnOutputs:
         self.make_room()
         self._calls_without_gradients += not call.has_gradients
         is_one_of_many = not call.has_gradients and self._calls_without_gradients > _MOST_WITHOUT_GRADIENTS
-        if is_one_of_many or _is_evaluation(module, call) or _wants_input_gradient(call):
+        if is_one_of_many or _is_evaluation(module, call) or call.wants_input_gradient:
             return call.make()
         key = _identify(module, call)
         samples = _sample_inputs(call)
@@ -114,7 +114,7 @@ class TurnOutputs:
 
     def repeat(self, module: nn.Module, call: Call) -> Any:
         """Return the result of the same call in the last turn. Without one, make the call."""
-        self._is_inspected |= _wants_input_gradient(call)
+        self._is_inspected |= call.wants_input_gradient
         found = self._unused.get(_identify(module, call))
         if found and self._fits(result := found.popleft(), call) and module not in self.memory.counting:
             self._has_repeated |= call.has_gradients
@@ -154,10 +154,6 @@ def keeping_statistics(module: nn.Module) -> Iterator[None]:
 def _is_evaluation(module: nn.Module, call: Call) -> bool:
     """A frozen encoder or teacher is a part of the step."""
     return not (call.has_gradients or module.training) and any(p.requires_grad for p in nn.Module.parameters(module))
-
-
-def _wants_input_gradient(call: Call) -> bool:
-    return any(x.requires_grad and x.is_leaf and not isinstance(x, nn.Parameter) for x in call.other_tensors)
 
 
 def _watch_graph(outputs: Any, find_result: ref[_Result]) -> None:
