@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from torch import nn
@@ -109,16 +110,16 @@ class RankData:
         self.name_training(loader)
 
     def load_whole_batch(
-        self, current: Pass, number: int | None = None, collate: Callable[[Any], Any] | None = None
+        self, current: Pass, number: int | None = None, collate: Callable[[Any, Any], Any] | None = None
     ) -> Any:
         """Return a whole batch of this pass, by default the latest; None if only its loader can make that.
 
-        ``collate`` makes another collator from the loader's. A worker runs that, so the script's keeps its state.
+        ``collate`` gets the loader's collator and the samples. A worker runs it, so the script's keeps its state.
         """
         if not can_load_again(loader := current.find_loader()):
             return None
         number = current.discarded + current.drawn - 1 if number is None else number
-        collator = loader.collate_fn if collate is None else collate(loader.collate_fn)
+        collator = loader.collate_fn if collate is None else partial(collate, loader.collate_fn)
         in_worker = loader.num_workers > 0 or collate is not None
         with CommonState(self.streams, derive_seed(self._seed, self.controller.counter.current_step, number)):
             return load_batch(loader, current.order.wholes[number], collator, in_worker=in_worker)

@@ -29,7 +29,7 @@ from .comparison import GradientComparison, MismatchError
 from .findings import Findings
 from .row_search import RowSearch
 from .trace import Trace
-from .trial_slices import TrialSlices, collating_slices, take_rows
+from .trial_slices import TrialSlices, collate_slices, take_rows
 from .weighing import scale_terms
 from .weights import Reference
 
@@ -214,7 +214,7 @@ class LoopTest:
         is_complete = batch.samples == self._data.slices.count_indices(batch.of_pass)
         if loader is not None and loader.collate_fn is not default_collate and is_complete:
             with suppress(Exception), without_modes():  # (it may need the GPU)
-                found: TrialSlices | None = self._data.load_whole_batch(batch.of_pass, collate=collating_slices)
+                found: TrialSlices | None = self._data.load_whole_batch(batch.of_pass, collate=collate_slices)
                 if found is not None and fits(layout, found.whole, batch.samples):
                     return found
         if len(list_tensors([x for _, x in list_rows(layout, batch.content)])) < len(list_tensors(batch.content)):

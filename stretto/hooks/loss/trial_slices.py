@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Callable
-from functools import partial
 from typing import Any, NamedTuple
 
 from ..calls.trees import leaves, list_tensors
@@ -49,12 +48,8 @@ def take_rows(batch: Any, layout: Layout, samples: int) -> TrialSlices:
     return TrialSlices(batch, [(len(part), take(part)) for part in _divide(samples)])
 
 
-def collating_slices(collate: Callable[[Any], Any]) -> Callable[[Any], TrialSlices | None]:
-    """Return a collator that makes a batch and its slices from the same samples, or None if ``collate`` is random."""
-    return partial(_collate_slices, collate)
-
-
-def _collate_slices(collate: Callable[[Any], Any], samples: list[Any]) -> TrialSlices | None:
+def collate_slices(collate: Callable[[Any], Any], samples: list[Any]) -> TrialSlices | None:
+    """Make a batch and its slices from the same samples. Return None if ``collate`` is random."""
     samples = sorted(samples, key=_measure, reverse=True)  # The second slice then has the least padding.
     before = describe_generators()
     parts = [copy.deepcopy(samples[part.start : part.stop]) for part in _divide(len(samples))]
