@@ -58,7 +58,8 @@ class ShuffleState:
     def foresee(self, leading: str) -> None:
         """Call it when the state has come, which the script adopts only after its replay."""
         state = json.loads(leading or "{}")
-        gaps = {key: _read_gap(*gap) for key, gap in state.get("gaps", {}).items()}
+        saved = state.get("gaps", {}).items()
+        gaps = {key: Gap(step, number, [*map(_from_text, texts)]) for key, (step, number, texts) in saved}
         self.draws.foresee(gaps, is_incomplete=state.get("lacks_gaps", False))
         passes = state.get("passes", ())
         later = [one for one in passes if one[1] > self._streams.passes.get(one[0], (-1, None))[0]]
@@ -68,18 +69,19 @@ class ShuffleState:
         if not leading:
             return
         state = json.loads(leading)
-        self._streams.adopt(_from_text(state.get("torch")), keeps_orders=state["keeps_orders"])
+        of_cpu = _from_text(state["torch"]) if "torch" in state else None
+        self._streams.adopt(of_cpu, keeps_orders=state["keeps_orders"])
         if "python" in state:
             version, words, gauss = state["python"]
             random.setstate((version, tuple(words), gauss))
         if HAS_NUMPY and state.get("numpy"):
             np.random.set_state(state["numpy"])
         if (kind := accelerator_in_use()) in state:
-            for device, own in zip(USED_DEVICES.list_generators(), _from_texts(state[kind].split()), strict=False):
+            for device, own in zip(USED_DEVICES.list_generators(), map(_from_text, state[kind].split()), strict=False):
                 device.set_rng_state(own)
         if (current := self._progress.leading) is not None and "seed" in state:
             self._watch.adopt_seed(state["seed"])
-            self._reorder(current, _from_text(state.get("drawn_from")))
+            self._reorder(current, _from_text(state["drawn_from"]) if "drawn_from" in state else None)
 
     def _reorder(self, current: Pass, drawn_from: torch.Tensor | None) -> None:
         order = current.order
@@ -89,17 +91,9 @@ class ShuffleState:
             self._training.note_deviation(because(Cause.LACKS_STATE, "the batches that its loader had read ahead"))
 
 
-def _read_gap(step: int, number: int, texts: list[str]) -> Gap:
-    return Gap(step, number, _from_texts(texts))
-
-
-def _from_texts(texts: list[str]) -> list[torch.Tensor]:
-    return [state for state in map(_from_text, texts) if state is not None]
-
-
 def _to_text(state: torch.Tensor) -> str:
     return base64.b64encode(bytes(state.tolist())).decode()
 
 
-def _from_text(text: str | None) -> torch.Tensor | None:
-    return None if text is None else torch.frombuffer(bytearray(base64.b64decode(text)), dtype=torch.uint8)
+def _from_text(text: str) -> torch.Tensor:
+    return torch.frombuffer(bytearray(base64.b64decode(text)), dtype=torch.uint8)
