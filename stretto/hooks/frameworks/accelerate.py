@@ -89,9 +89,8 @@ class AccelerateAdapter:
     def patch(self, module: Any) -> None:
         kind = module.Accelerator
         loaders = sys.modules["accelerate.data_loader"]
-        if not self._context.knows(
-            _NAME, *((kind, name) for name in ("_do_sync", "self._optimizers", "unscale_gradients", *_SAVING, *_ENDING))
-        ):
+        needs = ("_do_sync", "self._optimizers", "unscale_gradients", *_SAVING, *_ENDING)
+        if not self._context.knows(_NAME, *((kind, need) for need in needs)):
             return
         replace(kind, "__init__", self._construct)
         replace(kind, "_do_sync", self._accumulate)
@@ -352,21 +351,13 @@ class AccelerateAdapter:
     def _sync_first(self, name: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         context = self._context
         folder = next(iter(args[1:]), kwargs.get("output_dir"))
-        if (
-            name == "save_state"
-            and not context.controller.orders.may_save
-            and folder
-            and any(Path(folder).glob("random_states_*"))
-        ):
+        is_replayed_save = name == "save_state" and not context.controller.orders.may_save
+        if is_replayed_save and folder and any(Path(folder).glob("random_states_*")):
             return folder  # (that checkpoint has the weights of its step, which this script lacks)
         has_ended = self._sampler is not None and not self._is_in_loop
         is_due = has_ended or (name in _SAVING and context.controller.division.is_in_lockstep)
-        if (
-            is_due
-            and not context.controller.training.is_run_by_trainer
-            and name not in self._lone_calls
-            and not context.rank.try_before_save()
-        ):
+        may_sync = not context.controller.training.is_run_by_trainer and name not in self._lone_calls
+        if is_due and may_sync and not context.rank.try_before_save():
             self._lone_calls.add(name)
             if name in _SAVING and not context.controller.all_reduce.is_enabled:
                 context.say_once(

@@ -218,10 +218,8 @@ class AdapterContext:
         offset = self.rank.leader.find_offset() if controller.counter.completed_steps else None
         if offset is None:
             return end - controller.counter.completed_steps
-        return (
-            min(end, controller.orders.latest.fast_forward_until if controller.orders.is_fast_forwarding else math.inf)
-            - offset
-        )
+        admission = controller.orders.latest.fast_forward_until if controller.orders.is_fast_forwarding else math.inf
+        return min(end, admission) - offset
 
 
 class MicroBatchQueue:

@@ -162,10 +162,8 @@ def _begin_fitting(context: AdapterContext, original: Callable[[Any], None], loo
         is_fixed = steps == trainer.max_steps or trainer.limit_train_batches == trainer.num_training_batches
         if context.data.has_divided_loader and not context.controller.division.is_in_lockstep and not is_fixed:
             steps *= context.controller.training.machines
-        recipe = dataclasses.replace(
-            context.controller.training.recipe, steps=steps, last_step=steps if is_fixed else None
-        )
-        context.data.on_recipe(recipe)
+        recipe = context.controller.training.recipe
+        context.data.on_recipe(dataclasses.replace(recipe, steps=steps, last_step=steps if is_fixed else None))
 
 
 def _end_first(context: AdapterContext, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -148,10 +148,8 @@ class _Fitting:
         trainer = self._trainer
         if not self._is_automatic:
             return Recipe()
-        ends_by_steps = (
-            trainer.max_steps > 0 and trainer.max_epochs in (None, -1) and not self._controller.counter.completed_steps
-        )
-        last_step = trainer.max_steps if ends_by_steps else None
+        ends_by_steps = trainer.max_steps > 0 and trainer.max_epochs in (None, -1)
+        last_step = trainer.max_steps if ends_by_steps and not self._controller.counter.completed_steps else None
         return Recipe(
             framework=_NAME, micro_batches=min(_list_accumulations(trainer)), last_step=last_step, counts_steps=True
         )
@@ -170,12 +168,8 @@ class _Fitting:
         """A run that has divided its epochs has made fewer steps than these epochs have."""
         trainer = self._trainer
         controller = self._controller
-        if (
-            trainer.ckpt_path
-            and trainer.current_epoch
-            and controller.division.is_in_lockstep
-            and trainer.num_training_batches < math.inf
-        ):
+        has_loaded_epochs = trainer.ckpt_path and trainer.current_epoch
+        if has_loaded_epochs and controller.division.is_in_lockstep and trainer.num_training_batches < math.inf:
             steps = trainer.current_epoch * (trainer.num_training_batches // max(_list_accumulations(trainer)))
             if trainer.global_step < 0.75 * steps:
                 self._context.data.on_recipe(replace_fields(controller.training.recipe, checkpoint="divided"))
@@ -188,9 +182,8 @@ class _Fitting:
             self._is_first_batch = False
             self._note_length()
             self._judge_checkpoint()
-        self._controller.announce_step(
-            trainer.global_step + 1, needs_full_sync=trainer.global_step + 1 == trainer.max_steps
-        )
+        number = trainer.global_step + 1
+        self._controller.announce_step(number, needs_full_sync=number == trainer.max_steps)
         if not self._controller.division.is_in_lockstep:
             return original(owner, optimizer, index, inputs)
         left = trainer.accumulate_grad_batches - index % trainer.accumulate_grad_batches
@@ -198,9 +191,8 @@ class _Fitting:
         ends_step = not trainer.fit_loop._should_accumulate()
         self._queue = None if ends_step else queue
         self._controller.all_reduce.set_accumulating(True)
-        for own in (
-            [] if self._can_skip_step() else queue.swap(inputs, ends_step=ends_step, owner=trainer.lightning_module)
-        ):
+        due = () if self._can_skip_step() else queue.swap(inputs, ends_step=ends_step, owner=trainer.lightning_module)
+        for own in due:
             computed = self._batches.compute(own, partial(original, owner, optimizer, index, own))
             self._context.rank.side_effects.after_micro_batch()
             if self._computed is None:

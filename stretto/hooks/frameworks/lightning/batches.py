@@ -33,10 +33,8 @@ class LightningBatches:
     def follow(self) -> Iterator[None]:
         fetchers = sys.modules[f"{self._package}.loops.fetchers"]
         module = sys.modules[self._package].LightningModule
-        can_transfer = has(module, "_call_batch_hook(self, hook_name, args)") and has(
-            module, "_on_before_batch_transfer"
-        )
-        if not (has(fetchers, "_PrefetchDataFetcher") and can_transfer):
+        needs = ("_call_batch_hook(self, hook_name, args)", "_on_before_batch_transfer")
+        if not (has(fetchers, "_PrefetchDataFetcher") and all(has(module, need) for need in needs)):
             self._context.data.loading.explain("this version of Lightning fetches them in an unknown way")
             yield
             return

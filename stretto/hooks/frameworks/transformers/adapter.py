@@ -142,15 +142,12 @@ class _Training:
         if not self._has_recipe:
             self._has_recipe = True
             recipe = read_recipe(self._trainer, loader, self._checkpoint)
-            if self._controller.counter.completed_steps:  # (the run counts on through a later training)
-                recipe = replace_fields(
-                    recipe,
-                    steps=0,
-                    last_step=recipe.last_step and self._controller.counter.completed_steps + recipe.last_step,
-                )
+            if earlier := self._controller.counter.completed_steps:  # (the run counts on through a later training)
+                recipe = replace_fields(recipe, steps=0, last_step=recipe.last_step and earlier + recipe.last_step)
             self._work = self._choose_work(recipe, loader)
             self._check_resume()
-            if self._controller.syncs.has_synced and self._is_undivided(recipe):
+            is_undivided = recipe.micro_batches == 1 and context.data.loading.leaves_out_batches
+            if self._controller.syncs.has_synced and is_undivided:
                 context.say_once(
                     "this later training runs undivided, since slices might change its loss. To share it, accumulate "
                     "a micro-batch for each machine"
@@ -158,9 +155,6 @@ class _Training:
             if self._controller.division.is_in_lockstep and self._trainer.is_deepspeed_enabled:
                 self._controller.all_reduce.give_up("DeepSpeed")
         return loader
-
-    def _is_undivided(self, recipe: Recipe) -> bool:
-        return recipe.micro_batches == 1 and self._context.data.loading.leaves_out_batches
 
     def _choose_work(self, recipe: Recipe, loader: Any) -> SharedMicroBatches | SharedPrompts | None:
         context = self._context
@@ -207,11 +201,8 @@ class _Training:
     def _check_calls(self) -> None:
         """A step has ended. The loop must have loaded and computed it through the methods that this adapter wraps."""
         controller = self._controller
-        if (
-            self._step.has_seen_batch
-            or not controller.division.is_in_lockstep
-            or controller.training.recipe.micro_batches == 1
-        ):
+        shares_micro_batches = controller.division.is_in_lockstep and controller.training.recipe.micro_batches != 1
+        if self._step.has_seen_batch or not shares_micro_batches:
             return
         problem = "this Trainer bypasses get_batch_samples or training_step, so its micro-batches cannot be shared"
         if self._context.options.divide == "steps":
@@ -244,9 +235,8 @@ class _Training:
         control = self._trainer.control
         context = self._context
         self._step.correct_sum(tr_loss)
-        if control.should_training_stop or (
-            self._controller.division.is_in_lockstep and (control.should_save or control.should_evaluate)
-        ):
+        uses_weights = control.should_save or control.should_evaluate
+        if control.should_training_stop or (self._controller.division.is_in_lockstep and uses_weights):
             context.rank.before_save()
         if context.adopt_history():
             self._adopted_step = trainer.state.global_step
@@ -258,9 +248,8 @@ class _Training:
             if control.should_evaluate and not trainer.state.is_hyper_param_search:
                 self._skip_evaluation()
                 control.should_evaluate = False
-        if trainer.state.global_step > self._adopted_step and self._controller.orders.fast_forwards(
-            self._controller.counter.completed_steps
-        ):
+        lacks_history = trainer.state.global_step > self._adopted_step
+        if lacks_history and self._controller.orders.fast_forwards(self._controller.counter.completed_steps):
             control.should_log = False
             vars(trainer)["_globalstep_last_logged"] = trainer.state.global_step
             tr_loss.zero_()  # (the sum of the losses since that step)

@@ -67,10 +67,8 @@ class SharedMicroBatches:
     # get_batch_samples
 
     def _choose_loaded(self, count: int) -> range | None:
-        is_in_part = (
-            self._context.data.loading.leaves_out_batches and count == self._controller.training.recipe.micro_batches
-        )
-        return None if is_in_part else range(count)
+        is_full = count == self._controller.training.recipe.micro_batches
+        return None if is_full and self._context.data.loading.leaves_out_batches else range(count)
 
     def draw(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if not self._obstacle and len(args) >= 2:

@@ -231,9 +231,8 @@ class SharedPrompts:
         self._metrics.clear()
         found = []
         if self._controller.all_reduce.is_enabled:
-            parts = self._context.rank.leader.gather(
-                f"logs of step {self._controller.counter.global_step}", json.dumps(sums)
-            )
+            place = f"logs of step {self._controller.counter.global_step}"
+            parts = self._context.rank.leader.gather(place, json.dumps(sums))
             found = [json.loads(texts[0]) for texts in parts.values()]
         for name in dict.fromkeys(name for one in found or [sums] for name in one):
             total, weight = map(sum, zip(*(one[name] for one in found or [sums] if name in one), strict=True))

@@ -106,9 +106,8 @@ class Predictor:
         trainer = self._trainer
         owners = {type(trainer).__name__: _read_attributes(trainer)}
         owners |= {name or "model": _read_module(one) for name, one in trainer.model.named_modules()}
-        owners["preprocess_logits_for_metrics"] = _read_attributes(
-            getattr(self._preprocess, "__self__", self._preprocess)
-        )
+        preprocessor = getattr(self._preprocess, "__self__", self._preprocess)
+        owners["preprocess_logits_for_metrics"] = _read_attributes(preprocessor)
         return {
             f"{label}.{name}": summary
             for label, attributes in owners.items()

@@ -93,9 +93,8 @@ class TrainerState:
         """``states`` has the form of ``TrainerState.stateful_callbacks``, to whose lists each checkpoint appends."""
         for name, alike in self._find_stateful().items():
             found = states.get(name, [])
-            for callback, state in zip(
-                alike, found[-len(alike) :] if isinstance(found, list) else [found], strict=False
-            ):
+            latest = found[-len(alike) :] if isinstance(found, list) else [found]
+            for callback, state in zip(alike, latest, strict=False):
                 for attribute, value in state.get("attributes", {}).items():
                     setattr(callback, attribute, value)
 
