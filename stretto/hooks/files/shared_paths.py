@@ -156,9 +156,8 @@ class SharedPaths:
                 return hidden.stat().st_size
             is_foreign = self._copy not in (*note.writers, *note.readers) and self._notes.find_others(note.writers)
             is_log = (note.hidden_below or logs.is_named_like_log(path)) and path.is_file()
-            return (
-                logs.find_start(note, self._copy) if is_foreign and is_log and not self._config.is_restart else actual
-            )
+            is_cut = is_foreign and is_log and not self._config.is_restart
+            return logs.find_start(note, self._copy) if is_cut else actual
 
     def _exists(self, proceed: Callable[..., bool], /, *args: Any, **kwargs: Any) -> bool:
         exists = proceed(*args, **kwargs) and (not args or self._find_size(args[0], 0) is not None)

@@ -239,9 +239,8 @@ class FileWatch:
         for _, path in self._list_redirections():
             self._note(path, is_stream=True, is_of_training=True)
         for file in [*self._writers, sys.stdout, sys.stderr, *self._open_files]:
-            with suppress(
-                ValueError, RuntimeError, OSError, AttributeError, TypeError
-            ):  # (it is closed, or is being written)
+            # A file may be closed, or is being written.
+            with suppress(ValueError, RuntimeError, OSError, AttributeError, TypeError):
                 file.flush()
                 if file in self._open_files and _is_log(file):
                     self._note(self._open_files[file], is_stream=True, is_of_training=True)

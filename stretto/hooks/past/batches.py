@@ -76,9 +76,8 @@ class _Loaded:
         if self.obstacle:
             return
         rows = [x.shape[1:] for x in tensors]
-        self.is_regular &= (
-            all(x.ndim for x in tensors) and len(set(map(len, tensors))) == 1 and self.rows in (None, rows)
-        )
+        has_one_length = all(x.ndim for x in tensors) and len(set(map(len, tensors))) == 1
+        self.is_regular &= has_one_length and self.rows in (None, rows)
         self.form = form
         self.rows = rows
         self.count += 1

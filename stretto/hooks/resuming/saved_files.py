@@ -130,11 +130,10 @@ class SavedFiles:
 
     def _tell(self, restored: Restored) -> None:
         journal = self._watch.journal
-        moved = [
-            pair for pair in restored.moved.items() if journal.is_in_project(pair[1]) and "tfevents" not in pair[1].name
-        ]
-        for former, path in moved[:1]:
-            logger.info(f"{os.path.relpath(former)!r} is now {os.path.relpath(path)!r}, as the script has named it")
+        for former, path in restored.moved.items():
+            if journal.is_in_project(path) and "tfevents" not in path.name:
+                logger.info(f"{os.path.relpath(former)!r} is now {os.path.relpath(path)!r}, as the script has named it")
+                break
         if shared := [path for path, one in journal.written.items() if one.is_shared and one.is_appended]:
             logger.info(f"other programs append to {_name(shared)} too, so the lines after the save may come twice")
         if restored.rebuilt:

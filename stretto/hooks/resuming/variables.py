@@ -116,10 +116,8 @@ class Variables:
 
     def watch_callbacks(self, callbacks: Iterable[object]) -> None:
         """While a framework runs the loop, only its callbacks can change their outer variables."""
-        methods = (
-            x for one in callbacks for kind in type(one).__mro__ if is_of_script(kind) for x in vars(kind).values()
-        )
-        self._outer = _list_outer(methods)
+        kinds = (kind for one in callbacks for kind in type(one).__mro__ if is_of_script(kind))
+        self._outer = _list_outer(method for kind in kinds for method in vars(kind).values())
         self._candidates |= self._outer
         self._initial = {name: _summarize(one) for name, one in self._outer.items()} | self._initial
 
@@ -255,19 +253,16 @@ def _list_outer(functions: Iterable[Any]) -> dict[str, _Variable]:
         function = getattr(method, "__func__", method)
         for owner in (*arguments, getattr(method, "__self__", method)):
             if is_helper(owner, None):
-                names = (key for key, _ in list_attributes(owner))
-                variables |= {
-                    (id(owner), key): (f"{type(owner).__name__}.{key}", _Variable(owner, key)) for key in names
-                }
+                for key, _ in list_attributes(owner):
+                    variables[id(owner), key] = f"{type(owner).__name__}.{key}", _Variable(owner, key)
         if inspect.isfunction(function) and is_of_script(function):
             outer = _Globals(function)
             names = (key for key in function.__globals__ if not key.startswith("__"))
             variables |= {(id(function.__globals__), key): (key, _Variable(outer, key)) for key in names}
             for cell in function.__closure__ or ():
                 variables[id(cell), ""] = f"a variable around {function.__name__}()", _Variable(cell, "cell_contents")
-    return dict(
-        pair for name, one in number_alike(variables.values()).items() for pair in _with_parts(name, one, _DEPTH)
-    )
+    named = number_alike(variables.values())
+    return dict(pair for name, one in named.items() for pair in _with_parts(name, one, _DEPTH))
 
 
 def _summarize(variable: _Variable) -> object:

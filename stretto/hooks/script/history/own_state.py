@@ -291,12 +291,8 @@ class OwnState:
     def check_restart(self, *, has_checkpoint: bool) -> None:
         """Name what a restarted script lacks if no history comes, as when its own checkpoint is later."""
         controller = self._controller
-        if (
-            self._has_past
-            or self.lacks_past
-            or self._received is not None
-            or not (controller.syncs.has_synced and controller.orders.may_save)
-        ):
+        gets_past = self._has_past or self.lacks_past or self._received is not None
+        if gets_past or not (controller.syncs.has_synced and controller.orders.may_save):
             return
         if controller.division.is_in_lockstep and not has_checkpoint:
             return

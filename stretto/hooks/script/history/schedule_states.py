@@ -94,9 +94,8 @@ class ScheduleStates:
         has_other_rates = False
         for name, (optimizer, changes) in self._name_optimizers().items():
             if name in leading:
-                has_other_rates |= _write_groups(
-                    optimizer, changes.adopt(leading[name], _read_groups(optimizer)).values
-                )
+                adopted = changes.adopt(leading[name], _read_groups(optimizer))
+                has_other_rates |= _write_groups(optimizer, adopted.values)
         return [*lacking, RATES] if has_other_rates and not has_other_state else lacking
 
     def adopt_at_other_step(self, leading: Mapping[str, Any]) -> list[str]:
