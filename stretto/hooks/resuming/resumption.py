@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import time
-from functools import partial
+from collections.abc import Callable
+from functools import cache, partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -74,7 +75,7 @@ class Resumption:
         self._watched_passes = 0
         self._has_stepped = False
         self._told_at = time.monotonic()
-        self._told: set[str] = set()
+        self._say_once: Callable[[str], None] = cache(logger.warning)
         self.has_save = not process.is_later and bool(process.attachments.list_names(attachments.STATE))
         self.is_replaying = self.has_save
         self.is_exact = False
@@ -302,7 +303,7 @@ class Resumption:
                 self._files.attach()
         except OSError as e:
             self._process.attachments.remove(f"{attachments.STATE}-{self._rank.number}")
-            self._say(f"the save lacks the script's files and generators ({e}). Make room on that disk")
+            self._say_once(f"the save lacks the script's files and generators ({e}). Make room on that disk")
 
     @unrecorded
     def _arrive_if_due(self, *, is_in_step: bool) -> None:
@@ -344,18 +345,13 @@ class Resumption:
     def _deviate(self, difference: str, advice: str) -> None:
         self._controller.training.note_deviation(because(Cause.OTHER_TRAINING, difference))
         self._rank.publish_false_past()
-        self._say(f"the restarted script trains on, but {difference}. So its result may not be its own. {advice}")
+        self._say_once(f"the restarted script trains on, but {difference}. So its result may not be its own. {advice}")
 
     def warn_of_slow_replay(self, work: str, advice: str) -> None:
         if self._rank.number == 0 and self._controller.training.is_alone:
-            self._say(f"a restart would {work}. Under a time limit, the run might then never end. {advice}")
+            self._say_once(f"a restart would {work}. Under a time limit, the run might then never end. {advice}")
 
     def warn_of_loading(self, reason: str) -> None:
         cause, _, advice = reason.removesuffix(", or its samples were not compared").partition(". ")
         advice = advice or "A Dataset that returns the same sample for an index is skipped"
         self.warn_of_slow_replay(f"load the batches of all finished steps, because {cause}", advice)
-
-    def _say(self, text: str) -> None:
-        if text not in self._told:
-            self._told.add(text)
-            logger.warning(text)
