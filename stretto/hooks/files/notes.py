@@ -156,14 +156,10 @@ class Notes:
         return [copy for copy in copies if copy != self.copy and self.is_alive(copy)]
 
     @property
-    def leader(self) -> str:
-        with suppress(FileNotFoundError):
-            return (self.folder / "leader").read_text(encoding="ascii")
-        return ""
-
-    @property
     def leads(self) -> bool:
-        return self.leader == self.copy
+        with suppress(FileNotFoundError):
+            return (self.folder / "leader").read_text(encoding="ascii") == self.copy
+        return False
 
     def take_lead(self) -> None:
         self._write(self.folder / "leader", self.copy)

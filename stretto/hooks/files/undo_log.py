@@ -24,10 +24,7 @@ class UndoLog:
 
     def __init__(self, config: UndoConfig) -> None:
         self.config = config
-
-    @property
-    def _originals(self) -> Path:
-        return Path(self.config.folder, "originals")
+        self._originals = Path(config.folder, "originals")
 
     def add(self, path: Path) -> None:
         """Hold this version of a file, unless an earlier one is held."""
