@@ -10,13 +10,13 @@ import dataclasses
 import math
 import os
 import sys
-import threading
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
 from torch.utils.data import get_worker_info
 
+from ..data.random_streams import is_main_thread
 from ..intercept import points
 from ..intercept.patch import replace, skip
 from ..messages.leader import SAVING
@@ -128,8 +128,7 @@ class _ScriptSaves:
     def end_if_timed(self) -> None:
         """After the sync point of an epoch, a save has none of its own. So it asks a question, which gets no answer."""
         rank = self._context.rank
-        may_end = self._context.controller.syncs.has_synced and threading.current_thread() is threading.main_thread()
-        if may_end and rank.try_before_save():
+        if self._context.controller.syncs.has_synced and is_main_thread() and rank.try_before_save():
             rank.leader.delegate(SAVING, lambda: None)
 
     def rename(self, original: Callable[..., None], /, src: Any, *args: Any, **kwargs: Any) -> None:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import os
-import threading
 from collections.abc import Callable
 from typing import Any
 
+from ..data.random_streams import is_main_thread
 from ..intercept.patch import replace
 from ..shared.errors import UsageError
 from .context import AdapterContext
@@ -39,7 +39,7 @@ class OptunaAdapter:
 
     def _suggest(self, original: Callable[..., Any], trial: Any, name: str, distribution: Any) -> Any:
         """The other ranks get their values from rank 0. Trials in threads cannot be the run's one training."""
-        is_first = os.environ.get("RANK", "0") == "0" and threading.current_thread() is threading.main_thread()
+        is_first = os.environ.get("RANK", "0") == "0" and is_main_thread()
         if is_first and not trial.params:
             self._check_pruned()
         if is_first and name not in trial.params:
