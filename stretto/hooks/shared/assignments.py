@@ -40,8 +40,8 @@ class Assignment(Message):
         return cls(start, fractions, turns=turns if max(fractions) < 1 else ())
 
     @classmethod
-    def to_one(cls, machine: int, machines: int, start: int = 0) -> Assignment:
-        return cls(start, tuple(float(other == machine) for other in range(max(machines, machine + 1))))
+    def to_one(cls, machine: int, machines: int) -> Assignment:
+        return cls(0, tuple(float(other == machine) for other in range(max(machines, machine + 1))))
 
     @property
     def workers(self) -> frozenset[int]:

@@ -6,7 +6,6 @@ from msgspec.structs import replace
 
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.recipes import BATCHES, EPOCHS, SLICES
-from stretto.hooks.shared.recipes import TURNS as TURNS
 from stretto.hooks.shared.shortcuts import DEFERRING, LOSS_TEST, SLICING, TRACKING
 from stretto.joined.protocol.divisions.choosing import settle_division as settle_division
 from stretto.joined.protocol.divisions.descriptions import TURNS_CAVEAT as TURNS_CAVEAT
