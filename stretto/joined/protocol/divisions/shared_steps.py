@@ -24,7 +24,7 @@ from stretto.hooks.shared.recipes import BATCHES, SLICES, TURNS, Recipe
 from stretto.hooks.shared.shortcuts import TURN_TAKING
 from stretto.joined.protocol import data_checks, events, rates
 from stretto.joined.protocol.attendance import can_catch_up, find_done, find_final, is_active
-from stretto.joined.protocol.divisions import broken_cycles, descriptions, step_tally
+from stretto.joined.protocol.divisions import broken_cycles, descriptions, step_tally, step_times
 from stretto.joined.protocol.divisions.assigning import Assigner
 from stretto.joined.protocol.divisions.balancing import find_workloads
 from stretto.joined.protocol.divisions.deciding import RoundDecider
@@ -335,13 +335,8 @@ class SharedSteps:
         if (work := report.work) is None or not work.seconds:
             return Pace(None, None)
         units = state.sharing.samples or 1
-        joined = units * work.fraction / work.seconds
-        if whole := min(state.use.times.whole.values(), default=0.0):
-            return Pace(joined, units / whole)
-        if report.data.division != BATCHES or report.parts is None:
-            return Pace(joined, None)  # How long a whole batch would take is not known from its slices.
-        alone = report.parts.divided + report.parts.repeated - report.overhead.step
-        return Pace(joined, units / alone if alone > 0 else None)
+        alone = min(state.use.times.whole.values(), default=0.0) or step_times.add_micro_batches(report)
+        return Pace(units * work.fraction / work.seconds, units / alone if alone else None)
 
     def fraction_of(self, state: RunState, machine: int) -> float:
         return assignment_at(

@@ -34,7 +34,7 @@ def measure(state: RunState, active: Sequence[Participant]) -> StepTimes:
     times = state.use.times
     if whole := {one.machine: seconds for one in active if (seconds := _time_whole_step(one.report))}:
         times = replace(times, whole=whole, timed_at=step)
-    elif sums := {one.machine: seconds for one in active if (seconds := _add_micro_batches(one.report))}:
+    elif sums := {one.machine: seconds for one in active if (seconds := add_micro_batches(one.report))}:
         # Exchanges may slow the micro-batches down, as on shared cores. So a quicker time holds while it is fresh.
         earlier = times.whole if step - times.timed_at <= FRESH_STEPS else {}
         times = replace(times, whole={machine: min(x, earlier.get(machine, x)) for machine, x in sums.items()})
@@ -103,8 +103,8 @@ def _time_whole_step(report: Report) -> float:
     return report.work.seconds if report.work is not None and report.work.fraction == 1 else report.whole_seconds
 
 
-def _add_micro_batches(report: Report) -> float:
-    """A slice may take almost as long as its batch, but micro-batches add up."""
+def add_micro_batches(report: Report) -> float:
+    """Return the seconds of a whole step; 0 with slices, each of which may take almost as long as its batch."""
     if report.parts is None or report.data.division != BATCHES:
         return 0.0
     return max(0.0, report.parts.divided + report.parts.repeated - report.overhead.step)
