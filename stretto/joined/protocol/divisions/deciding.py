@@ -125,7 +125,7 @@ class RoundDecider:
         if not state.round or (use.is_apart and not any(one.report.whole_seconds for one in self._active)):
             return False
         is_fresh = use.times.timed_at == self._step or not use.needs_timing
-        return is_fresh and step_times.time_alone(state, use.times, self._active) > 0
+        return is_fresh and step_times.time_alone(state, self._active) > 0
 
     def _find_present(self, state: RunState) -> Candidate:
         """The first whole batches are as good as one machine. But a resumed run keeps slices that it cannot time."""
@@ -167,7 +167,7 @@ class RoundDecider:
         if use.trainer is not None:
             return state if way == "alone" else _update(state, calls_spares=True, calls=use.calls + 1)
         if way == "alone":
-            fastest = step_times.find_fastest(state, use.times, self._active)
+            fastest = step_times.find_fastest(state, self._active)
             return apply(_update(state, chosen=fastest.machine), events.LinkRecovered())
         return link_monitor.set_exchange(state, measured, decision.candidate)
 

@@ -48,7 +48,7 @@ def measure(
     step = active[0].global_step
     data = active[0].report.data
     latest = max(1e-6, *(one.report.step_seconds for one in active))
-    alone = step_times.time_alone(state, state.use.times, active) or latest
+    alone = step_times.time_alone(state, active) or latest
     machines = [s.machine for s in statuses if s.machine is not None and s.state != "failed"]
     sharers = machines if state.use.trainer is not None else [one.machine for one in active]
     work: dict[Way, UpdateWork] = {}

@@ -71,11 +71,11 @@ def add_excess(state: RunState, measured: Measurements, present: Candidate) -> t
     return times, replace(measured, work=work)
 
 
-def find_fastest(state: RunState, times: StepTimes, active: Sequence[Participant]) -> Participant:
+def find_fastest(state: RunState, active: Sequence[Participant]) -> Participant:
     """Return the script that would train alone. The leader is preferred, since it has the files."""
     since = {one.machine: state.of(one.machine).admitted_at for one in active}
     leader = min(active, key=lambda one: (one.machine != state.leader, since[one.machine], one.machine))
-    whole = times.whole
+    whole = state.use.times.whole
     if leader.machine not in whole:
         return leader
     rivals = [one for one in active if one.machine in whole]
@@ -85,12 +85,12 @@ def find_fastest(state: RunState, times: StepTimes, active: Sequence[Participant
     return fastest if whole[leader.machine] >= _CLEARLY * (whole[fastest.machine] + _NOISE_SECONDS) else leader
 
 
-def time_alone(state: RunState, times: StepTimes, active: Sequence[Participant]) -> float:
+def time_alone(state: RunState, active: Sequence[Participant]) -> float:
     """Return the seconds of that script's step, with the evaluations that others spare it; 0 if unknown."""
-    one = find_fastest(state, times, active)
-    if one.machine not in times.whole:
+    one = find_fastest(state, active)
+    if (seconds := state.use.times.whole.get(one.machine)) is None:
         return 0.0
-    return times.whole[one.machine] + one.report.effort.spared / max(1, one.report.effort.steps)
+    return seconds + one.report.effort.spared / max(1, one.report.effort.steps)
 
 
 def _find_slowness(times: StepTimes) -> dict[int, float]:
