@@ -35,9 +35,9 @@ class Machines:
         host = Mock(now=lambda: self._now)
         self._group = Mock(gather=lambda own: {0: own})
         gradients = Mock(all_reduce=self._sum, is_in_memory=is_in_memory)
-        options = Options(strategy=strategy)
-        link = LinkMonitor(host, self._group, gradients, lambda: RunConfig(options=options, machines=2))
-        self._reducer = GradientReducer(self._group, gradients, lambda: options, link, Mock())
+        config = RunConfig(options=Options(strategy=strategy), machines=2)
+        link = LinkMonitor(host, self._group, gradients, lambda: config)
+        self._reducer = GradientReducer(self._group, gradients, lambda: config, link, Mock())
 
     def _sum(self, script, tiles, precision, machines, attach=None):
         self._now += precision.count_bytes(*tiles[0][0]) / 1.25e6 * (machines > 1)

@@ -81,7 +81,7 @@ class Machine:
         self._start = Start(host, group, weights, self._say)
         self._rounds = Rounds(host, group, weights, self._notices)
         self._link = LinkMonitor(host, group, gradients, lambda: weights.config)
-        self._reducer = GradientReducer(group, gradients, lambda: weights.config.options, self._link, self._dismiss)
+        self._reducer = GradientReducer(group, gradients, lambda: weights.config, self._link, self._dismiss)
         self._sync_points: SyncPoints | None = None
         self._lacks_state = False
         self._informed: set[int] = set()
@@ -436,8 +436,7 @@ class Machine:
             if (final := self._reducer.sum_early(self.state, statuses, self.script)) is not None:
                 self._train(final)
         elif has_gradients:
-            may_go_apart = self._weights.config.may_train_alone
-            self.state = self._reducer.run(self.state, statuses, self.script, may_go_apart=may_go_apart)
+            self.state = self._reducer.run(self.state, statuses, self.script)
             self._notices.on_state(self.state, self._weights.config)
         elif participants:
             self._has_asked_again = not self._has_asked_again and self._may_have_caught_up(statuses)

@@ -10,7 +10,6 @@ from msgspec import structs
 
 from stretto.errors import Disagreement
 from stretto.hooks.messages.gradients import Gradients, Grant, Proceed
-from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.hooks.shared.seeds import derive_seed
 from stretto.hooks.shared.tiles import EXACT, Precision, TileLayout
@@ -20,7 +19,7 @@ from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.machine_use import MachineUse
 from stretto.joined.protocol.ports import GradientBuffer, Group, Script
 from stretto.joined.protocol.replicas import ReplicaEvent, ReplicaState
-from stretto.joined.protocol.run_state import RunState
+from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Status
 from stretto.joined.protocol.sync import contributions, early_sums
 from stretto.joined.protocol.sync.contributions import Offers
@@ -36,14 +35,14 @@ class GradientReducer:
     """All-reduces the gradients that the scripts offer.
 
     The scripts keep their own gradients until all machines have the result. So a failed all-reduce is repeated.
-    ``options`` returns those of the run, and ``dismiss`` ends the script of a machine for good.
+    ``config`` returns that of the run, and ``dismiss`` ends the script of a machine for good.
     """
 
     def __init__(
         self,
         group: Group,
         gradients: GradientBuffer,
-        options: Callable[[], Options],
+        config: Callable[[], RunConfig],
         link: LinkMonitor,
         dismiss: Callable[[int, Reason], None],
     ) -> None:
@@ -53,7 +52,7 @@ class GradientReducer:
         self._dismiss = dismiss
         self._group = group
         self._gradients = gradients
-        self._options = options
+        self._config = config
 
     def decline_stray(self, state: RunState, status: Status, script: Script | None) -> Status:
         """Return the status without gradients that belong to no step of the run.
@@ -69,16 +68,14 @@ class GradientReducer:
             _answer(script, _DECLINED)
         return structs.replace(status, gradients=None)
 
-    def run(
-        self, state: RunState, statuses: Sequence[Status], script: Script | None, *, may_go_apart: bool = False
-    ) -> RunState:
+    def run(self, state: RunState, statuses: Sequence[Status], script: Script | None) -> RunState:
         """All-reduce the gradients of the waiting scripts, and return the new state. All machines call it together."""
         waiting = _find_offers(statuses)
         if state.round and self._is_required and self._dismiss_other_precision(state, waiting):
             return state
         if self._link.must_begin(state, waiting, len(statuses)):
             state = self._link.begin(state, waiting, len(statuses))
-        if may_go_apart and _should_go_apart(state, statuses, waiting):
+        if self._config().may_train_alone and _should_go_apart(state, statuses, waiting):
             _answer(script, Proceed(is_reduced=False, is_alone=True))
             return apply(state, events.UseUpdated(MachineUse(is_apart=True, is_undivided=True)))
         if objections := self._find_objections(state, statuses, waiting):
@@ -152,7 +149,7 @@ class GradientReducer:
     @property
     def _is_required(self) -> bool:
         """Whether the user has asked for the all-reduce, so that the run must not change to DiLoCo."""
-        return self._options().strategy is not None
+        return self._config().options.strategy is not None
 
     def _find_objections(self, state: RunState, statuses: Sequence[Status], waiting: Offers) -> list[events.Event]:
         """Return why the scripts must keep their own gradients until the next round; nothing if they need not."""
