@@ -14,7 +14,6 @@ from multiprocessing.connection import Connection
 from typing import Any, Final, TypeAlias
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 
 from ...encoding import Message, decode, encode
@@ -45,7 +44,7 @@ from ...messages.rounds import (
 from ...shared import evaluations
 from ...shared.errors import RetryElsewhere, UsageError
 from ...shared.logging import logger
-from ...shared.torch_internals import count_ranks, has_process_group
+from ...shared.torch_internals import count_ranks, find_rank
 from .grants import Grants
 
 _Obey: TypeAlias = Callable[[Order, Tensor], Message | None]
@@ -70,8 +69,8 @@ class MachineConnection:
         self._header = memoryview(mmap.mmap(self._memory_file, HEADER_BYTES)).cast("q")
         self._memory = torch.empty(0, dtype=torch.uint8, device="cpu")
         self.grants = Grants(self._memory_file)
-        self.rank: int = dist.get_rank() if has_process_group() else 0
-        self.ranks: int = count_ranks()
+        self.rank = find_rank()
+        self.ranks = count_ranks()
         self.sync_points = 0
         self._synced_step = 0
         self.is_waiting = False

@@ -9,11 +9,9 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import Any
 
-import torch.distributed as dist
-
 from ...messages.leader import ENDING, OFFSET, RETRY, STOP, Answer, Briefing, Decision, Question, step_of_ending
 from ...settings import Settings
-from ...shared.torch_internals import has_process_group
+from ...shared.torch_internals import count_ranks, find_rank
 from ...step.controller import StepController
 from ..timing import WorkClock
 from .connection import MachineConnection
@@ -207,9 +205,7 @@ class Leader:
         )
 
     def _ask_together(self, question: Question) -> Answer:
-        if has_process_group():
-            question = replace(question, rank=dist.get_rank(), ranks=dist.get_world_size())
-        return self._ask(question)
+        return self._ask(replace(question, rank=find_rank(), ranks=count_ranks()))
 
     def _ask(self, question: Question) -> Answer:
         self._connection = self._connection or MachineConnection(self._address)

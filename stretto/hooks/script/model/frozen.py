@@ -12,10 +12,10 @@ from torch import Tensor
 
 from ...messages.rounds import FrozenTensor
 from ...shared.checksum import checksum
+from ...shared.dtypes import HALF_PRECISION
 from ...shared.launcher_pipe import warn_for_all
 from ...shared.parts import local_part, plain_parts
 
-_HALF_TYPES: Final = (torch.float16, torch.bfloat16)
 _SAMPLES: Final = 8
 _GOLDEN_RATIO: Final = (5**0.5 - 1) / 2
 """Its multiples spread the samples over the rows and the columns of any matrix."""
@@ -67,7 +67,7 @@ class FrozenWeights:
 
 def _describe(name: str, x: Tensor) -> FrozenTensor:
     exact = FrozenTensor(name, checksum(x), x.numel())
-    if x.dtype not in (*_HALF_TYPES, torch.float32):
+    if x.dtype not in (*HALF_PRECISION, torch.float32):
         return exact
     flat = x.reshape(-1)
     chunks = flat.split(_CACHED_CHUNK if x.is_cpu else _CHUNK)
@@ -75,7 +75,7 @@ def _describe(name: str, x: Tensor) -> FrozenTensor:
     squares = sum(torch.stack([chunk.float().square().sum() for chunk in chunks]).tolist())
     if not math.isfinite(squares):
         return exact
-    halves = [half for half in _HALF_TYPES if half != x.dtype and all(_fits(chunk, half) for chunk in chunks)]
+    halves = [half for half in HALF_PRECISION if half != x.dtype and all(_fits(chunk, half) for chunk in chunks)]
     values = tuple(float(f"{value:.5g}") for value in (*samples, math.sqrt(squares / len(flat))))
     return exact._replace(rounding=str([x.dtype, *halves]), values=values, sketch=_sketch(flat, math.sqrt(squares)))
 
