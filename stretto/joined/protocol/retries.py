@@ -66,10 +66,3 @@ def describe_retry(blamed: Collection[str], *, keeps_progress: bool) -> str:
         f"the scripts start again without {list_shortcuts(blamed)}, which may have caused the error above. The run "
         f"{progress} may be slower. If the error comes back, it is the script's own"
     )
-
-
-def describe_restart(failed: Status) -> str:
-    return (
-        f"the command ended with exit code {failed.exit_code} after step {failed.global_step:,}, and starts again from "
-        "the last save. If the error comes back, the run ends"
-    )

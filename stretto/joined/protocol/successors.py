@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from stretto.joined.protocol.attendance import LONG_PATIENCE_SECONDS, is_active
-from stretto.joined.protocol.retries import describe_restart
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Status
 
@@ -33,7 +32,11 @@ def find_successor(state: RunState, statuses: Sequence[Status]) -> Succession | 
         return _hand_to(spare, f"machine {use.trainer} is gone", use.failed_at)
     if trainer.state == "failed":
         if trainer.may_restart:
-            return Succession(use.trainer, describe_restart(trainer), use.failed_at)
+            line = (
+                f"the command ended with exit code {trainer.exit_code} after step {trainer.global_step:,}, and starts "
+                "again from the last save. If the error comes back, the run ends"
+            )
+            return Succession(use.trainer, line, use.failed_at)
         cause = f"the command of machine {trainer.name} has failed with exit code {trainer.exit_code}"
         step = max(trainer.global_step, state.global_step)
         return _hand_to(spare, cause, step) if step > use.failed_at else None
