@@ -46,7 +46,9 @@ def describe_end(statuses: Sequence[Status], state: RunState, config: RunConfig)
         lines += _describe_lacking_steps(final, finished, state, config)
     if may_differ:
         lines.append(_explain(final, others, config))
-    return [*lines, *_describe_early_end(final, state)]
+    if reach(final, state) < state.global_step and final.machine != state.leader:
+        lines.append(f"a script that failed had come further, to step {state.global_step:,}")
+    return lines
 
 
 def _describe_failures(statuses: Sequence[Status]) -> Iterator[str]:
@@ -108,11 +110,6 @@ def _has_unnamed_end(final: Status, state: RunState, config: RunConfig) -> bool:
     if final.has_shared_weights or sync_mode_of(config, state).is_synchronous:
         return False
     return config.options.last_step is None and state.data.first is None
-
-
-def _describe_early_end(final: Status, state: RunState) -> Iterator[str]:
-    if reach(final, state) < state.global_step and final.machine != state.leader:
-        yield f"a script that failed had come further, to step {state.global_step:,}"
 
 
 def _has_restarted(shard: Shard) -> bool:
