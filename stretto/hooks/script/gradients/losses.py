@@ -8,27 +8,22 @@ from torch import Tensor
 from ...shared.parts import local_part
 
 
-class _Sum:
+def _add(sums: dict[torch.device, Tensor], x: Tensor, factor: float = 1.0) -> None:
     """A script may have losses on several devices, and a copy would wait."""
-
-    def __init__(self) -> None:
-        self.parts: dict[torch.device, Tensor] = {}
-
-    def add(self, x: Tensor, factor: float = 1.0) -> None:
-        before = self.parts.get(x.device)
-        self.parts[x.device] = x.float() * factor if before is None else torch.add(before, x, alpha=factor)
+    before = sums.get(x.device)
+    sums[x.device] = x.float() * factor if before is None else torch.add(before, x, alpha=factor)
 
 
 class StepLosses:
     """The loss of a step is the sum of its backward passes, as its gradient is. It counts by the rank's part of it."""
 
     def __init__(self) -> None:
-        self._total = _Sum()
+        self._total: dict[torch.device, Tensor] = {}
         self._weight = 0.0
         self._begin_step()
 
     def _begin_step(self) -> None:
-        self._step = _Sum()
+        self._step: dict[torch.device, Tensor] = {}
         self._fractions: list[float] = []
         self._of_framework: Tensor | None = None
         self._call: int | None = None
@@ -45,7 +40,7 @@ class StepLosses:
         self._call = call
         self._fractions.append(fraction)
         if fraction:  # (a loss that does not count may be NaN)
-            self._step.add(local_part(loss).reshape(()), fraction)
+            _add(self._step, local_part(loss).reshape(()), fraction)
 
     def replace_step(self, loss: Tensor) -> None:
         """An adapter knows the loss of this step better, since it has counted the tokens."""
@@ -56,16 +51,16 @@ class StepLosses:
         if weight := micro_batches * sum(self._fractions) / max(1, len(self._fractions)):
             self._weight += weight
             if self._of_framework is not None:
-                self._total.add(self._of_framework, weight)
+                _add(self._total, self._of_framework, weight)
             else:
-                for part in self._step.parts.values():
-                    self._total.add(part)
+                for part in self._step.values():
+                    _add(self._total, part)
         self._begin_step()
 
     def take(self) -> tuple[float | None, float]:
         """Return the mean since the last call, and its weight in whole steps."""
         weight = self._weight
-        total = sum(map(float, self._total.parts.values()))
-        self._total = _Sum()
+        total = sum(map(float, self._total.values()))
+        self._total = {}
         self._weight = 0.0
         return total / weight if weight else None, weight
