@@ -186,11 +186,8 @@ class Rank:
 
     def _save_step(self, _: Optimizer, state: dict[str, Any]) -> None:
         controller = self._controller
-        if (
-            self._model is not None
-            and controller.division.is_in_lockstep
-            and not controller.training.recipe.counts_steps
-        ):
+        has_uncounted_steps = controller.division.is_in_lockstep and not controller.training.recipe.counts_steps
+        if self._model is not None and has_uncounted_steps:
             for group in state["param_groups"]:
                 group[SAVED_STEP] = controller.counter.global_step
 
@@ -254,11 +251,9 @@ class Rank:
 
     def report_evaluation(self, metrics: Mapping[str, object]) -> None:
         """Publish the loss of an evaluation. A script that lags has evaluated old weights."""
-        if (
-            self._connection is not None
-            and self._controller.orders.may_save
-            and (loss := find_loss(metrics)) is not None
-        ):
+        if self._connection is None or not self._controller.orders.may_save:
+            return
+        if (loss := find_loss(metrics)) is not None:
             self._connection.publish_evaluation(self._controller.counter.global_step, loss)
 
     def publish_false_past(self) -> None:
@@ -440,9 +435,8 @@ class Rank:
             self._sync(self._model)
         points.AFTER_SYNC.fire()
         # Between all-reduces, a round compares all weights, and has no outer step that an edit could mislead.
-        if controller.counter.is_step_complete and not (
-            controller.all_reduce.is_enabled or controller.orders.is_fast_forwarding
-        ):
+        makes_local_steps = not (controller.all_reduce.is_enabled or controller.orders.is_fast_forwarding)
+        if controller.counter.is_step_complete and makes_local_steps:
             self._model.edits.record()
         if self.saves is not None:
             self.saves.after_step()

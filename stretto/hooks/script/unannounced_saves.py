@@ -54,9 +54,8 @@ class UnannouncedSaves:
         training = self._controller.training
         is_plain = not (training.recipe.framework or training.is_run_by_trainer)
         is_shared = training.division.is_in_lockstep and self._controller.syncs.has_synced and not training.is_alone
-        self._after_step = (
-            self._sample_weights() if is_plain and is_shared and self._controller.orders.may_save else None
-        )
+        may_ask = is_plain and is_shared and self._controller.orders.may_save
+        self._after_step = self._sample_weights() if may_ask else None
 
     def before_backward(self) -> None:
         """The next step has begun, so the machines are no longer at the same place."""

@@ -135,14 +135,11 @@ class GradientExchange:
                 seconds=max(self._lap_seconds, self._clock.now() - self._lap_begun),
                 is_early=True,
             )
-            self._early = EarlySend(
-                self._connect(),
-                tiled,
-                offer,
-                lambda: contribution.weight / _find_scale(self._overflows.describe()),
-                grant,
-            )
+            self._early = EarlySend(self._connect(), tiled, offer, partial(self._find_weight, contribution), grant)
             self.is_sending = True
+
+    def _find_weight(self, contribution: Contribution) -> float:
+        return contribution.weight / _find_scale(self._overflows.describe())
 
     def _begin_copies(self, contribution: Contribution) -> None:
         if self._controller.all_reduce.is_accumulating or has_process_group():
@@ -150,8 +147,7 @@ class GradientExchange:
         grants = self._connect().grants
         tiled = TiledGradients(self._optimizers, self._kernels)
         if (grant := grants.find_grant(tiled.layout)) is not None and all(p.is_leaf for p in tiled.parameters):
-            weight = contribution.weight / _find_scale(self._overflows.describe())
-            self._copies = EarlyCopies(tiled, grant, grants.own_summand, weight)
+            self._copies = EarlyCopies(tiled, grant, grants.own_summand, self._find_weight(contribution))
             self.is_sending = True
 
     @property
@@ -353,18 +349,17 @@ class GradientExchange:
     def check(self, optimizer: Optimizer) -> None:
         """After a step, check that the optimizer has used only gradients that the all-reduce reaches."""
         all_reduce = self._controller.all_reduce
-        stays_alone = self._controller.training.is_alone and not self._is_before_division
+        training = self._controller.training
+        stays_alone = training.is_alone and not self._is_before_division
         if not all_reduce.is_enabled or all_reduce.skips_update or stays_alone:
             return
         used = {id(p) for p in parameters_of([optimizer]) if p.grad is not None}
         # Opacus replaces .grad by what it makes of the gradients of single samples.
         has_sample_gradients = any(hasattr(p, "grad_sample") for p in parameters_of([optimizer]))
         if has_sample_gradients or not used.issubset(self._reduced or ()):
-            self._controller.all_reduce.give_up(type(optimizer).__name__)
-        elif used and self._controller.all_reduce.is_owed:
-            self._controller.training.note_deviation(
-                because(Cause.UNREDUCED_STEP, self._controller.counter.current_step)
-            )
+            all_reduce.give_up(type(optimizer).__name__)
+        elif used and all_reduce.is_owed:
+            training.note_deviation(because(Cause.UNREDUCED_STEP, self._controller.counter.current_step))
 
     def clip(self, proceed: Function, /, parameters: Any, *args: Any, **kwargs: Any) -> Any:
         """Check that the norm by which the script clips covers only gradients that the all-reduce reaches."""

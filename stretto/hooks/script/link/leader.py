@@ -84,9 +84,8 @@ class Leader:
         if new and self._controller.orders.may_save:
             wishes = tuple(Decision(action, self.training, step) for action in new)
             actions = self._ask_together(Question(topic=place, global_step=step, wishes=wishes)).actions
-        self._denied |= {
-            action: step for action in wished if action not in actions and self._controller.orders.may_save
-        }
+        if self._controller.orders.may_save:
+            self._denied |= {action: step for action in wished if action not in actions}
         return actions
 
     def _is_denied(self, action: str) -> bool:
@@ -153,17 +152,15 @@ class Leader:
 
     def share_ending(self, own: str) -> str:
         """Let the run keep the leader's last state of this training, and return that. All ranks must call it."""
-        question = Question(
-            topic=self._ending, global_step=self._controller.counter.global_step, value=own, is_kept=True
-        )
+        step = self._controller.counter.global_step
+        question = Question(topic=self._ending, global_step=step, value=own, is_kept=True)
         return self._ask_together(question).value or own
 
     def find_offset(self) -> int | None:
         """Return that of this training, or of its last attempt, if the run is known to have begun it."""
-        offsets = self._briefing.offsets.items()
-        return max(
-            (offset for topic, offset in offsets if topic.startswith(f"{OFFSET} {self.training} ")), default=None
-        )
+        prefix = f"{OFFSET} {self.training} "
+        offsets = (offset for topic, offset in self._briefing.offsets.items() if topic.startswith(prefix))
+        return max(offsets, default=None)
 
     def share_offset(self, own: int) -> int | None:
         """Let the run keep the leader's offset of the training that begins, and return that. All ranks must call it."""
@@ -200,9 +197,8 @@ class Leader:
             self._topics[topic] += 1
             topic = f"{topic}, number {self._topics[topic]}"
         is_patient = not self._controller.training.is_run_by_trainer
-        return Question(
-            topic=topic, global_step=self._controller.counter.global_step, is_kept=is_kept, is_patient=is_patient
-        )
+        step = self._controller.counter.global_step
+        return Question(topic=topic, global_step=step, is_kept=is_kept, is_patient=is_patient)
 
     def _ask_together(self, question: Question) -> Answer:
         return self._ask(replace(question, rank=find_rank(), ranks=count_ranks()))

@@ -181,9 +181,8 @@ class TrainedTensors:
             rows = _rows(order, name)
             if (p := one.tensor()) is not None:
                 own = select(x := self._present(one, p), rows)
-                shared = (
-                    _view(memory, offset, own) if isinstance(order, Add) else select(_view(memory, offset, x), rows)
-                )
+                has_only_rows = isinstance(order, Add)
+                shared = _view(memory, offset, own) if has_only_rows else select(_view(memory, offset, x), rows)
                 pieces[name] = Piece(p, rows, own, shared)
         return pieces
 
