@@ -81,9 +81,8 @@ def _count(machines: int) -> str:
 def check_data(participants: Sequence[Participant], progress: RunState) -> None:
     """Raise Disagreement if the machines divide different data. A restarted script may draw other random numbers."""
     lagging = {machine for machine, own in progress.replicas.items() if own.missed}
-    compared = [
-        one for one in participants if one.machine not in lagging and not (progress.round and one.report.is_first)
-    ]
+    on_time = (one for one in participants if one.machine not in lagging)
+    compared = [one for one in on_time if not (progress.round and one.report.is_first)]
     seen: dict[str, tuple[int, str]] = {}
     for one in compared:
         for subject, digest in one.report.data.fingerprints.items():

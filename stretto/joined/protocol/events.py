@@ -424,9 +424,8 @@ def _change_all_reduce(state: RunState, event: _AllReduceChange) -> RunState:
         case StepReduced():
             return _count_all_reduce(state, event)
         case DeviationFound(reason, differ, is_grave):
-            if reason.replaces(own.deviation) or (
-                is_grave and own.deviation and own.deviation.cause is not reason.cause
-            ):
+            has_other_cause = own.deviation is not None and own.deviation.cause is not reason.cause
+            if reason.replaces(own.deviation) or (is_grave and has_other_cause):
                 own = replace(own, deviation=reason)
             own = replace(own, optimizers_differ=own.optimizers_differ or differ)
         case GradientsJudged(usual_norm, suspects):

@@ -59,12 +59,8 @@ def find_shown(statuses: Sequence[Status], state: RunState, config: RunConfig) -
 
     def precedence(status: Status) -> tuple[int, ...]:
         is_away = status.state in ("spare", "failed") or (status.state == "starting" and state.round > 0)
-        return (
-            status.state == "spare",
-            is_away,
-            status.machine != state.leader,
-            *seniority(status.machine or 0, state, config),
-        )
+        history = seniority(status.machine or 0, state, config)
+        return status.state == "spare", is_away, status.machine != state.leader, *history
 
     return min(statuses, key=precedence)
 

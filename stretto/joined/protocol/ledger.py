@@ -120,10 +120,8 @@ def commit(
     for machine, reading in sorted(readings.items()):
         shard = ledger.shards.get(machine, Shard())
         if machine in started:
-            reader = Reader(
-                is_fresh=origin_of(started[machine]) in ledger.origins, may_skip=not shard.reader.ends_early
-            )
-            shard = replace(shard, reader=reader)
+            is_fresh = origin_of(started[machine]) in ledger.origins
+            shard = replace(shard, reader=Reader(is_fresh=is_fresh, may_skip=not shard.reader.ends_early))
         if reading is not None:
             if shard.reader.offset is None:
                 shard = _begin(shard, reading) if is_beginning else _place(ledger, shard, reading)

@@ -404,9 +404,8 @@ class Machine:
                 briefing = leadership.brief(machine, self.state, config)
                 if self._saved is not None:
                     briefing = dataclasses.replace(briefing, history_step=self._saved.history_step)
-                self._sync_points = SyncPoints(
-                    self._host.start_script(machine, config, briefing), self._weights, self._disk
-                )
+                started = self._host.start_script(machine, config, briefing)
+                self._sync_points = SyncPoints(started, self._weights, self._disk)
         self._restart_if_due(statuses)
         return statuses
 
@@ -477,9 +476,8 @@ class Machine:
             self._settle_saved(loads=not resuming.prefers_checkpoint(self._saved, participants))
             if self.state.round:
                 return  # The statuses now mean something else.
-            self._say(
-                f"the run continues from the script's checkpoint of step {first.global_step - first.report.steps:,}"
-            )
+            loaded = first.global_step - first.report.steps
+            self._say(f"the run continues from the script's checkpoint of step {loaded:,}")
         if self.state.round:
             if not self.state.datasets:  # The run was resumed.
                 self.state = data_checks.remember_datasets(self.state, participants[:1])

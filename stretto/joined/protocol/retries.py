@@ -51,9 +51,8 @@ def have_failed_at_once(state: RunState, statuses: Sequence[Status]) -> bool:
     scripts = [status for status in statuses if status.machine is not None]
     if not scripts or any(topic.startswith(ENDING) for topic in state.values):
         return False
-    return all(
-        s.state == "failed" and s.exit_code == EXCEPTION and s.global_step < state.discard_limit for s in scripts
-    )
+    have_raised = all(status.state == "failed" and status.exit_code == EXCEPTION for status in scripts)
+    return have_raised and all(status.global_step < state.discard_limit for status in scripts)
 
 
 def list_shortcuts(shortcuts: Collection[str]) -> str:

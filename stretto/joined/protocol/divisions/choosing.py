@@ -73,9 +73,8 @@ def _draw_other_batches(participants: Sequence[Participant]) -> bool:
     """Without a loader, no samples were compared. But all machines have computed the first steps."""
     data = participants[0].report.data
     losses = [one.report.loss or 0.0 for one in participants]
-    return (
-        data.division == TURNS and not data.is_divided and not math.isclose(min(losses), max(losses), rel_tol=_ROUNDING)
-    )
+    are_equal = math.isclose(min(losses), max(losses), rel_tol=_ROUNDING)
+    return data.division == TURNS and not data.is_divided and not are_equal
 
 
 def _resumes_divided_epochs(one: Participant) -> bool:

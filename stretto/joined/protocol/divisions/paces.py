@@ -86,13 +86,11 @@ def find_short(plan: Plan, config: RunConfig) -> dict[int, int]:
     if not ended or plan.written:
         return {}
     slowest = min(plan.state.of(one.machine).pace for one in active)
-    short = [
-        one for one in active if not one.report.needs_full_sync and one.report.data.is_divided and not one.report.new
-    ]
+    unfinished = (one for one in active if not one.report.needs_full_sync)
+    short = [one for one in unfinished if one.report.data.is_divided and not one.report.new]
     if last_step is not None and any(one.global_step == last_step for one in ended):
-        return {
-            one.machine: last_step - one.global_step for one in short if one.global_step < last_step and slowest == 1
-        }
+        left = {one.machine: last_step - one.global_step for one in short if one.global_step < last_step}
+        return left if slowest == 1 else {}
     return {one.machine: FIRST_STEPS + math.ceil(2 * plan.state.of(one.machine).pace / slowest) for one in short}
 
 

@@ -250,9 +250,8 @@ class SharedSteps:
         active = [one for one in active if not one.report.new]
         if all(one.report.data.recipe.counts_steps for one in active):
             return {one.machine: end - one.global_step for one in active if one.global_step < end}
-        return {
-            one.machine: max(0, end - one.global_step) + FIRST_STEPS for one in active if not one.report.needs_full_sync
-        }
+        short = [one for one in active if not one.report.needs_full_sync]
+        return {one.machine: max(0, end - one.global_step) + FIRST_STEPS for one in short}
 
     def commit(self, plan: Plan, fragments: range, count: int, survivors: Collection[int | None]) -> RunState:
         state = commit(plan, fragments, count, survivors)
@@ -339,16 +338,14 @@ class SharedSteps:
         return Pace(units * work.fraction / work.seconds, units / alone if alone else None)
 
     def fraction_of(self, state: RunState, machine: int) -> float:
-        return assignment_at(
-            state.sharing.assignments or [Assignment(0, self._config.first_fractions)], state.global_step + 1
-        ).fraction_of(machine)
+        assignments = state.sharing.assignments or (Assignment(0, self._config.first_fractions),)
+        return assignment_at(assignments, state.global_step + 1).fraction_of(machine)
 
 
 def _is_finished(statuses: Sequence[Status], state: RunState, global_step: int) -> bool:
     """Return whether a script has trained up to this step, and has ended well. Then no other one takes its place."""
-    return any(
-        s.state == "finished" and s.global_step >= global_step and not state.of(s.machine).is_behind for s in statuses
-    )
+    finished = (status for status in statuses if status.state == "finished" and status.global_step >= global_step)
+    return any(not state.of(status.machine).is_behind for status in finished)
 
 
 def _find_active(state: RunState, statuses: Sequence[Status], participants: Sequence[Participant]) -> set[int]:

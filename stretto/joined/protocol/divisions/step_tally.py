@@ -47,9 +47,8 @@ def settle(state: RunState, plan: Plan, survivors: Collection[int | None]) -> Sh
             settled[machine] = state.global_step
             missed += sharing.work(machine, before, state.global_step)
     oldest = assignment_at(sharing.assignments, min(settled.values()))
-    return replace(
-        sharing, settled=settled, missed=missed, assignments=sharing.assignments[sharing.assignments.index(oldest) :]
-    )
+    needed = sharing.assignments[sharing.assignments.index(oldest) :]
+    return replace(sharing, settled=settled, missed=missed, assignments=needed)
 
 
 def compare_orders(sharing: Sharing, active: Sequence[Participant], *, is_synchronous: bool, is_lone: bool) -> Sharing:

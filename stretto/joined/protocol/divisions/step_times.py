@@ -113,11 +113,8 @@ def add_micro_batches(report: Report) -> float:
 def _time_shared_steps(state: RunState, times: StepTimes, active: Sequence[Participant]) -> StepTimes:
     report = min(active, key=lambda one: one.machine).report
     own = state.all_reduce
-    conditions = (
-        own.bits if own.until is None else 0,
-        state.sharing.cycle_length,
-        *sorted(one.machine for one in active),
-    )
+    bits = own.bits if own.until is None else 0
+    conditions = (bits, state.sharing.cycle_length, *sorted(one.machine for one in active))
     begun = times.window
     now = Window(conditions, report.effort.steps, report.effort.waiting)
     if begun.conditions != conditions or begun.steps > now.steps:

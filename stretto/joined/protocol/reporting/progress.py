@@ -117,9 +117,8 @@ class Progress:
         division = division_of(config)
         for number in range(config.machines):
             row = replace(self._rows.get(number, MachineRow(number=number)), share=division.fraction_of(state, number))
-            self._rows[number] = _update(
-                replace(row, sent=traffic.sent.get(number, 0)), present.get(number), state, division
-            )
+            row = replace(row, sent=traffic.sent.get(number, 0))
+            self._rows[number] = _update(row, present.get(number), state, division)
         shown = self._overview
         roles = (state.leader, [row.state for row in self._rows.values()])
         if roles != shown.roles or self._now() >= self._shown_at + shown.pause:

@@ -240,9 +240,8 @@ def _have_same_grant(offers: Offers) -> bool:
 def _find_precision(state: RunState, offers: Offers) -> Precision:
     """Rounding spreads an infinity. A ``GradScaler`` skips such a step, but any other script may repair it."""
     may_be_repaired = any(offer.scaler is None and not math.isfinite(offer.norm) for offer in offers.values())
-    return Precision(
-        EXACT if may_be_repaired else state.all_reduce.bits, any(offer.is_double for offer in offers.values())
-    )
+    is_double = any(offer.is_double for offer in offers.values())
+    return Precision(EXACT if may_be_repaired else state.all_reduce.bits, is_double)
 
 
 def _identify(state: RunState, offers: Offers) -> object:
