@@ -56,12 +56,6 @@ def find_at_home(runs: tuple[str, ...]) -> Backup | None:
     return next(filter(None, (BackupStore(RunFolder(run, None).backup).find() for run in runs)), None)
 
 
-def describe_safety(run: str, launch: Launch) -> tuple[int | None, str]:
-    """Return the step up to which the work is known to be safe, and a sentence about that."""
-    safety = find_safety(run, launch)
-    return safety.step, safety.text
-
-
 def find_safety(run: str, launch: Launch) -> Safety:
     runs = (run, *launch.resumes)
     if launch.bucket:

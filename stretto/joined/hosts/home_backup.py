@@ -13,7 +13,7 @@ from typing import Final
 from stretto.core.user_messages import Detail
 from stretto.errors import DataError, StrettoError
 from stretto.joined.backup.keeper import BackupKeeper
-from stretto.joined.backup.reporting import AT_HOME, describe_safety, find_at_home
+from stretto.joined.backup.reporting import AT_HOME, find_at_home, find_safety
 from stretto.joined.backup.store import Backup, BackupStore
 from stretto.joined.files.output_files import megabytes
 from stretto.joined.launcher import launch_of, say
@@ -73,9 +73,9 @@ class _BackupFetcher:
         if not run.ends_at_once:
             self._ending.set()
             self._wait()
-        step, text = describe_safety(run.name, self._launch)
-        if step is not None:
-            self._say(f"{text}, and works on any hosts")
+        safety = find_safety(run.name, self._launch)
+        if safety.step is not None:
+            self._say(f"{safety.text}, and works on any hosts")
 
     def _wait(self) -> None:
         with collect_signals(signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT) as received:
