@@ -9,7 +9,6 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -79,25 +78,21 @@ class FileService:
         Raises:
             OSError: several attempts have failed.
         """
-        receive = partial(output_folder.receive, make_room=make_room, may_replace=may_replace, declined=declined)
+
+        def talk(stream: Stream) -> Copy:
+            with CopyProgress(f"fetching {folder}", logger.info) as progress:
+                stream.write(request)
+                stream.flush()
+                return output_folder.receive(folder, stream, stream, progress, make_room, may_replace, declined)
+
         causes = []
         for attempt in range(_ATTEMPTS):
             time.sleep(attempt / 2)
             try:
-                return self._fetch_once(source(), folder, request, receive)
+                return self.call(source(), talk)
             except OSError as e:
                 causes.append(str(e))
         raise OSError("; ".join(dict.fromkeys(causes)))
-
-    def _fetch_once(self, label: int, folder: Path, request: bytes, receive: Callable[..., Copy]) -> Copy:
-        def talk(stream: Stream) -> Copy:
-            progress = CopyProgress(f"fetching {folder}", logger.info)
-            with progress:
-                stream.write(request)
-                stream.flush()
-                return receive(folder, stream, stream, progress)
-
-        return self.call(label, talk)
 
     def call(self, label: int, talk: Callable[[Stream], T]) -> T:
         """Return what ``talk`` makes of a connection to the same service of the machine with this label."""
