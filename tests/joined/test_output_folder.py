@@ -81,8 +81,8 @@ def test_a_sender_cannot_make_a_link_out_of_the_folder(tmp_path, target):
 
 
 def change_during_checksums(monkeypatch, folder, files):
-    digest = output_folder._digest
-    monkeypatch.setattr(output_folder, "_digest", lambda *arguments: write(folder, files) and digest(*arguments))
+    digest = output_folder.digest_of
+    monkeypatch.setattr(output_folder, "digest_of", lambda *arguments: write(folder, files) and digest(*arguments))
 
 
 def test_a_log_and_a_small_file_that_change_during_the_copy_arrive_as_they_were(tmp_path, monkeypatch):

@@ -25,7 +25,7 @@ from stretto.joined.backup.outgoing import Outgoing
 from stretto.joined.backup.selection import Selection
 from stretto.joined.backup.store import STATE_DIGEST, Backup, hash_command
 from stretto.joined.files.output_files import JOURNAL, Look, look_at, look_at_all, look_between_checkpoints, name_some
-from stretto.joined.files.output_folder import FolderEntry, describe_entry, read_chunks
+from stretto.joined.files.output_folder import FolderEntry, describe_entry, digest_of, read_chunks
 from stretto.joined.launch import Launch
 from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.resuming import is_at_end
@@ -365,13 +365,8 @@ def _list_sizes(total: int) -> list[int]:
 
 
 def _hash_pieces(look: Look) -> list[tuple[str, int]]:
-    pieces = []
     with look.open() as file:
-        for size in _list_sizes(look.size):
-            digest = hashlib.sha256()
-            for chunk in read_chunks(file, size):
-                digest.update(chunk)
-            pieces.append((digest.hexdigest(), size))
+        pieces = [(digest_of(file, size), size) for size in _list_sizes(look.size)]
     if not look.is_valid():
         raise OSError(f"{os.fsdecode(look.name)} has changed")
     return pieces

@@ -131,7 +131,7 @@ def describe_entry(folder: Path, look: Look) -> FolderEntry:
     if not stat.S_ISREG(look.mode):
         return FolderEntry(look.name, kind="skipped", reason="not a regular file")
     with look.open() as source:
-        digest = _digest(source, look.size)
+        digest = digest_of(source, look.size)
     if not look.is_valid():
         raise OSError(f"{folder / os.fsdecode(look.name)} has changed")
     return FolderEntry(look.name, look.size, look.modified, look.mode, digest)
@@ -271,7 +271,7 @@ def _has(path: Path, entry: FolderEntry) -> bool:
     if not path.is_file() or path.stat().st_size != entry.size:
         return False
     with path.open("rb") as source:
-        return _digest(source, entry.size) == entry.digest
+        return digest_of(source, entry.size) == entry.digest
 
 
 def _put_in_place(folder: Path, entry: FolderEntry, incoming: Path, aside: Path) -> None:
@@ -351,7 +351,8 @@ def write_file(path: Path, chunks: Iterable[bytes], mode: int = 0o600) -> None:
         os.fsync(target.fileno())
 
 
-def _digest(source: Stream, size: int) -> str:
+def digest_of(source: Stream, size: int) -> str:
+    """Return the checksum of the next ``size`` bytes."""
     digest = hashlib.sha256()
     for chunk in read_chunks(source, size):
         digest.update(chunk)
