@@ -26,7 +26,7 @@ from stretto.hooks.encoding import encode
 from stretto.hooks.messages.rounds import ENDS_WORKERS
 from stretto.hooks.settings import VARIABLE, Settings
 from stretto.joined.launch import Launch
-from stretto.joined.machine.escapes import Escape, EscapeSearch, check_no_container
+from stretto.joined.machine.escapes import EscapeSearch, check_no_container
 from stretto.launch.hosts.programs import program_path, terminal_environment
 from stretto.launch.hosts.run_folder import RUN_VARIABLE, THREADS_VARIABLE
 from stretto.launch.libraries import with_user_libraries
@@ -158,7 +158,7 @@ class Command:
             raise UsageError(
                 f"cannot start {hide_secrets(words)[0]!r} ({e.strerror}); check the spelling, and PATH"
             ) from None
-        self._search = EscapeSearch(self._process.pid, _STARTUP)
+        self.escapes = EscapeSearch(self._process.pid, _STARTUP)
 
     @property
     def exit_code(self) -> int | None:
@@ -171,10 +171,6 @@ class Command:
         if code is not None and is_waiting and self._terminate_orphans():
             return None
         return code if code is None or code >= 0 else 128 - code
-
-    def find_escape(self) -> Escape | None:
-        """Return a process of the running command that would train without the hooks."""
-        return self._search.find()
 
     def terminate(self, number: int) -> None:
         """Ask the command to end, with SIGTERM or SIGINT. It may save a checkpoint first."""

@@ -295,7 +295,7 @@ class RunningScript:
 
     def _search_for_escape(self) -> None:
         self._search_at = time.monotonic() + _SEARCH_SECONDS
-        if (escape := self._command.find_escape()) is not None:
+        if (escape := self._command.escapes.find()) is not None:
             event = "is stopped, because it would train alone. Stretto's hooks do not reach it"
             logger.error(f"the command of machine {self.machine} {event}, since {escape.cause}")
             self.give_up(UsageError.exit_code)
