@@ -42,10 +42,6 @@ def encode(launch: Launch) -> str:
     return msgspec.json.encode(launch).decode()
 
 
-def _machine_command(launch: Launch) -> list[str]:
-    return [sys.executable, "-P", "-m", MACHINE_MODULE, encode(launch)]
-
-
 def run_imitated(
     launch: Launch, machines: int, options: LaunchOptions, environ: Mapping[str, str], display: Display
 ) -> int:
@@ -78,8 +74,9 @@ def run_imitated(
         (notes := run.folder / ".stretto-paths").mkdir()  # (no hook takes this name for a file of the script)
         cleanup.callback(_remove_hidden_versions, notes)
         common[SHARED_PATHS_VARIABLE] = str(notes)
+        command = [sys.executable, "-P", "-m", MACHINE_MODULE, encode(launch)]
         for label in range(machines):
-            run.start(label, _machine_command(launch), common | {"STRETTO_RANK": str(label), "STRETTO_LOCAL_RANK": "0"})
+            run.start(label, command, common | {"STRETTO_RANK": str(label), "STRETTO_LOCAL_RANK": "0"})
         try:
             return run.wait(lambda: display.set_bar(run.unfinished_line))
         except ScriptFailed:

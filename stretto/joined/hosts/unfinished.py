@@ -158,11 +158,7 @@ def _list_some(works: Sequence[_Work], limit: int = 3) -> str:
 def _spell_options(work: _Work, launch: Launch) -> str:
     if work.launch.bucket in ("", launch.bucket):
         return f"--resume-from {work.name}"
-    return f"--resume-from {work.name} {_spell_bucket(work.launch)}"
-
-
-def _spell_bucket(launch: Launch) -> str:
-    return f"--backup {shlex.quote(redact(launch.bucket))}"
+    return f"--resume-from {work.name} --backup {shlex.quote(redact(work.launch.bucket))}"
 
 
 class _Search:

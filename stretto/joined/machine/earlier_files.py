@@ -28,7 +28,8 @@ def find_root(launch: Launch, machine: int) -> Path:
 
 def find_home(launch: Launch, root: Path) -> Path:
     """Return a folder outside the output, which the script may delete, but on its disk, where a link saves a copy."""
-    return _find_writable([root.parent, Path.cwd()] if launch.output else [root])
+    folders = [root.parent, Path.cwd()] if launch.output else [root]
+    return next((folder for folder in folders if os.access(folder, os.W_OK)), Path(tempfile.gettempdir()))
 
 
 def open_undo_log(
@@ -150,10 +151,6 @@ def _move_files(source: Path, target: Path) -> None:
         for path in list(walk_files(source)):
             move_file(path, target / path.relative_to(source))
         remove_empty_folders(source)
-
-
-def _find_writable(folders: Iterable[Path]) -> Path:
-    return next((folder for folder in folders if os.access(folder, os.W_OK)), Path(tempfile.gettempdir()))
 
 
 def _describe_failure(log: UndoLog, error: OSError) -> str:
