@@ -5,7 +5,6 @@ Each job is a run of its own that names those before it, as with ``--resume``.
 
 from __future__ import annotations
 
-import dataclasses
 import os
 import signal
 import socket
@@ -280,15 +279,14 @@ class _Search:
 
 def _from_copy(run: Run, in_bucket: Former | None) -> Former:
     """A launcher may have missed the end of its run, which the bucket knows."""
-    former = Former(
+    return Former(
         name=run.name,
         launch=launch_of(run),
         files=run.files | run.launcher_files,
         is_stopped=run.is_stopped_by_user or RunFolder(run.name, 0).had_ctrl_c,
-        is_finished=not is_unfinished(run),
+        is_finished=not is_unfinished(run) or (in_bucket is not None and in_bucket.is_finished),
         known=run,
     )
-    return dataclasses.replace(former, is_finished=True) if in_bucket and in_bucket.is_finished else former
 
 
 def _find_on_disk(names: Sequence[str]) -> Iterator[_Save]:
