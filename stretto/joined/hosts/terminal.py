@@ -80,9 +80,9 @@ class Terminal:
         return run.outcome.exit_code
 
     def _show_new_lines(self) -> None:
-        needs_full_sync = False
-        while not needs_full_sync:
-            lines, self._offset, needs_full_sync = self._folder.read("output.log", self._offset)
+        is_last = False
+        while not is_last:
+            lines, self._offset, is_last = self._folder.read("output.log", self._offset)
             for line in map(Line.parse, lines):
                 self._show(line.text, line.kind)
 
