@@ -95,7 +95,7 @@ def _is_script(word: str) -> bool:
     default="1gbit,200us",
     metavar="LINK|FILE",
     help="Rate, delay and loss of the network, or a file that describes it (see docs/details/forecasts.md). "
-    "[default: 1gbit,200us; three usual links for COMMAND]",
+    "[default: 1gbit,200us; 1gbit,2ms for COMMAND]",
 )
 @click.option(
     "--strategies",
@@ -124,7 +124,7 @@ def plan(
     stretto plan --network 100mbit,20ms -- accelerate launch train.py
 
     COMMAND is an unchanged training for one machine. It runs for a few steps. A table then shows what stretto join
-    would do with 2, 4 and 8 machines, on --network or on three usual links. This form takes --network, --json, and
+    would do with 2, 4 and 8 machines, on --network or at 1 Gbit/s. This form takes --network, --json, and
     join's options for the training, such as --fastest, --divide, --steps and --strategy allreduce.
 
     For WORKLOAD, or a SCRIPT that calls Stretto, it forecasts the time, the traffic and the memory of each strategy.

@@ -53,8 +53,8 @@ class Source:
     may_be_generated: bool = False
     """Whether it may hold rollouts: it was made after an optimizer, and is no split for the first training."""
     follows_indices: bool = False
-    has_state: bool = False
     """Whether a probe has shown that a sample depends on its index, and not on the samples read before it."""
+    has_state: bool = False
     iterator: weakref.ref[Any] | None = None
     """Of the latest pass, once that has yielded a batch."""
     rest: Any = None

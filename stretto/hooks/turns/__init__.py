@@ -2,7 +2,7 @@
 
 ``shared/cycles.py`` says which batches those are. In another machine's turn, a step is *idle*:
 
-1. The loader yields this machine's last batch again (``batches``), and the loop draws the same noise (``generators``).
+1. The loader yields this machine's last batch again (``batches``), and the loop draws the same noise (``with_loader``).
 2. The model returns what it has returned for that batch (``outputs``).
 3. ``backward()`` and the update do nothing (``gradients``), and clipping repeats that of the last update (``clips``).
 
