@@ -28,7 +28,7 @@ from msgspec.structs import replace
 
 from benchmarks import pages
 from benchmarks.finished_runs import FinishedRuns
-from benchmarks.headline import train_real
+from benchmarks.headline import loss_chart, train_real
 from benchmarks.headline.settings import ALONE, GIGABIT, JOINED, LINKS, SLOW, slow_down_gigabit
 from benchmarks.rounds import hosts
 from stretto.errors import ScriptFailed
@@ -268,6 +268,22 @@ def _list_rows(results: Sequence[Result]) -> Iterator[tuple[str, ...]]:
             )
 
 
+def draw_chart(results: Sequence[Result]) -> str:
+    """Return the README's picture. DDP has the better of its hooks."""
+    cells = {
+        "2 hosts, DDP at its best": [Trial("", 0, hook, GIGABIT) for hook in HOOKS],
+        "2 hosts, stretto join": [Trial("", 0, JOINED, GIGABIT)],
+        "2 hosts, --fastest": [Trial("", 0, FASTEST, GIGABIT)],
+        "4 hosts in slow motion, --fastest": [Trial("", 0, FASTEST, GIGABIT, hosts=4)],
+    }
+    times: dict[str, dict[str, float]] = {}
+    for recipe, (label, trials) in product(_EXCHANGE_STEPS, cells.items()):
+        found = (summarize(results, replace(trial, recipe=recipe)) for trial in trials)
+        if best := max(one.speedup if one else 0.0 for one in found):
+            times.setdefault(TITLES[recipe].replace("`", ""), {})[label] = 1 / best
+    return loss_chart.draw("Time to the same held-out loss at 1 Gbit/s, emulated on CPUs. Shorter is better.", times)
+
+
 def main() -> None:
     parser = pages.make_parser(__doc__)
     parser.add_argument("--data", type=Path, default=os.environ.get("STRETTO_DATA"))
@@ -292,6 +308,7 @@ def main() -> None:
         headers=(*headers, "notes"),
         cells=tuple(_list_rows(finished.all)),
     )
+    (options.folder / "time-to-loss.svg").write_text(draw_chart(finished.all), encoding="utf-8")
     pages.write(options.folder, "time-to-loss", "The time to the same loss", _ABOUT, [table], where)
 
 
