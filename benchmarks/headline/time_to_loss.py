@@ -105,10 +105,10 @@ def list_trials(seeds: int) -> Iterator[Trial]:
         for recipe in _EXCHANGE_STEPS:
             for hook, is_scaled, link in product(HOOKS, (False, True), ("", GIGABIT, SLOW)):
                 yield Trial(recipe, seed, hook, link, is_scaled=is_scaled)
-            yield Trial(recipe, seed, FASTEST, SLOW)
+        for system, link in (JOINED, GIGABIT), (FASTEST, SLOW):
+            yield from (Trial(recipe, seed, system, link) for recipe in reversed(_EXCHANGE_STEPS))
         yield Trial("large_batch", seed, FASTEST, GIGABIT, hosts=4)
-        for link in GIGABIT, SLOW:
-            yield from (Trial(recipe, seed, JOINED, link) for recipe in reversed(_EXCHANGE_STEPS))
+        yield from (Trial(recipe, seed, JOINED, SLOW) for recipe in reversed(_EXCHANGE_STEPS))
 
 
 class Runner:
@@ -132,6 +132,8 @@ class Runner:
 
     def bracket(self, result: Result) -> None:
         """Train alone for ever fewer steps, until that ends above the loss of this run."""
+        if result.trial.system in HOOKS and result.trial.link:  # It was only timed.
+            return
         alone = Trial(result.trial.recipe, result.trial.seed)
         while self.measure(alone).loss < result.loss and alone.length > 1 / 16:
             alone = replace(alone, length=alone.length / 2)
