@@ -1,4 +1,4 @@
-# make demo      an ordinary script trains alone, and then on three machines, one of which is killed
+# make demo      ordinary scripts lose their only machine, or one of three, and end as they do alone
 # make check     linters, types and the quick tests: for use while writing
 # make test      the same, the doctests, and each capability of the README from end to end
 # make slow      the slow tests that make test leaves out; CI runs both

@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 parser = argparse.ArgumentParser()
 parser.add_argument("--output", type=Path, default=Path("out"))
 parser.add_argument("--epochs", type=int, default=10)
+parser.add_argument("--batch-norm", action="store_true")
 parser.add_argument("--sleep", type=float, default=0, help="seconds per step, to imitate a large model")
 args = parser.parse_args()
 args.output.mkdir(exist_ok=True)
@@ -34,15 +35,19 @@ class Pause(nn.Module):
 
 torch.manual_seed(0)
 features = nn.Sequential(nn.Conv2d(1, 32, 3, padding=1), nn.ReLU(), nn.Conv2d(32, 64, 3, padding=1), nn.ReLU())
+if args.batch_norm:
+    features.insert(3, nn.BatchNorm2d(64))
 model = nn.Sequential(features, nn.Flatten(), nn.Linear(64 * 8 * 8, 10), Pause())
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 
 for epoch in range(args.epochs):
+    model.train()
     for x, y in train_loader:
         F.cross_entropy(model(x), y).backward()
         optimizer.step()
         optimizer.zero_grad()
 
+    model.eval()
     with torch.no_grad():
         scores = model(test_images)
     loss, accuracy = F.cross_entropy(scores, test_labels), (scores.argmax(1) == test_labels).float().mean()
