@@ -270,6 +270,21 @@ def _list_rows(results: Sequence[Result]) -> Iterator[tuple[str, ...]]:
             )
 
 
+def list_overview(results: Sequence[Result]) -> Iterator[str]:
+    """Yield the rows of the manual's table: the speedup to the loss, and the change of the final loss."""
+
+    def show(cell: Trial) -> str:
+        found = summarize(results, cell)
+        return f"{found.speedup:.2f} ({found.change:+.1%})".replace("-", "\N{MINUS SIGN}") if found else "not run"
+
+    names = {JOINED: "no options", FASTEST: f"`{FASTEST}`"} | {hook: f"DDP, {hook}" for hook in HOOKS}
+    rows = [(system, link, 2) for link in (GIGABIT, SLOW) for system in names]
+    rows.insert(len(names), (FASTEST, GIGABIT, 4))
+    for system, link, count in rows:
+        cells = (show(Trial(recipe, 0, system, link, hosts=count)) for recipe in _EXCHANGE_STEPS)
+        yield f"| {count} at {link} | {names[system]} | {' | '.join(cells)} |"
+
+
 def draw_chart(results: Sequence[Result]) -> str:
     """Return the README's picture. DDP has the better of its hooks."""
     cells = {

@@ -43,7 +43,6 @@ class Recipe(NamedTuple):
     milliseconds: tuple[float, float, float]
     accumulation: int = 1
     has_trainer: bool = False
-    epoch_steps: int = PLANNED_STEPS
 
 
 RECIPES: Final = {
@@ -54,10 +53,6 @@ RECIPES: Final = {
     "bert": Recipe("BERT-base on an A40", 109_000_000, 199, 32, (85, 167, 329)),
     "gpt": Recipe("GPT of 64 M on an RTX 3090, accumulates 8", 64_000_000, 90, 32, (28, 55, 110), accumulation=8),
     "lora": Recipe("LoRA `Trainer` of 1 B on an RTX 4090, accumulates 2", 11_300_000, 224, 2, (175, 175, 350), 2, True),
-}
-VARIANTS: Final = {
-    "resnet18-epochs": RECIPES["resnet18"]._replace(title="ResNet-18, with epochs of 390 steps", epoch_steps=390),
-    "lora-4": RECIPES["lora"]._replace(title="LoRA `Trainer`, accumulates 4", accumulation=4),
 }
 
 
@@ -107,7 +102,7 @@ class Samples(Dataset[dict[str, Tensor]]):
     """The samples of one epoch."""
 
     def __init__(self, recipe: Recipe) -> None:
-        self._count = recipe.epoch_steps * recipe.accumulation * recipe.batch
+        self._count = PLANNED_STEPS * recipe.accumulation * recipe.batch
         self._samples = [{"x": x, "labels": x.argmax()} for x in torch.randn(_DISTINCT_SAMPLES, _WIDTH)]
 
     def __len__(self) -> int:
@@ -221,4 +216,4 @@ def train(recipe: Recipe, steps: int, *, sends_float16: bool) -> None:
 
 
 if __name__ == "__main__":
-    train((RECIPES | VARIANTS)[sys.argv[1]], int(sys.argv[2]), sends_float16=sys.argv[3:] == ["float16"])
+    train(RECIPES[sys.argv[1]], int(sys.argv[2]), sends_float16=sys.argv[3:] == ["float16"])

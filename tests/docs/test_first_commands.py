@@ -114,8 +114,9 @@ def in_new_clone(tmp_path):
 @pytest.mark.network
 def test_in_a_new_clone_the_demo_ends_as_the_readme_shows(in_new_clone):
     said = in_new_clone(MAKE[0])
-    (shown,) = re.findall(r"```text\n(.*?weights:)", README, re.S)
-    assert shown in said and "kill -9" in said and len(said.splitlines()) < 40
+    (shown,) = re.findall(r"```text\n(.*?)```", README, re.S)
+    figures = r"\d+\.\d+"  # (the last digit may differ with the CPU)
+    assert re.sub(figures, "", shown) in re.sub(figures, "", said) and "kill -9" in said and len(said.splitlines()) < 40
     assert "-m pytest" in in_new_clone(f"MAKEFLAGS=--dry-run {MAKE[1]}")
 
 
@@ -124,7 +125,7 @@ def test_in_a_new_clone_the_demo_ends_as_the_readme_shows(in_new_clone):
 def test_in_a_new_clone_the_quick_start_installs_and_joins(in_new_clone, tmp_path):
     """A backend that uv refuses keeps it away from the index of PyTorch."""
     said = in_new_clone("export UV_TORCH_BACKEND=unreachable", *INSTALL)
-    assert "default build" in said and "epoch 10: 45 steps" in said and "the run has finished" in said
+    assert "default build" in said and "epoch 2: 45 steps" in said and "the run has finished" in said
     assert len({(tmp_path / f"clone/out-{machine}/model.pt").read_bytes() for machine in (0, 1)}) == 1
 
 

@@ -10,7 +10,7 @@ from statistics import median
 import pytest
 
 from benchmarks.finished_runs import FinishedRuns
-from benchmarks.headline import four_hosts, gpu_pace, train_paced
+from benchmarks.headline import gpu_pace, time_to_loss, train_paced
 from benchmarks.headline.settings import ALONE, DDP, GIGABIT, JOINED
 from stretto.launch.local import run_agents
 
@@ -33,7 +33,7 @@ AFTER = (
 @pytest.mark.network
 @pytest.mark.usefixtures("forked_agents")
 def test_the_quick_start_trains_in_two_agents(tmp_path: Path) -> None:
-    _, quick = re.findall(r"```python\n(.*?)```", README.read_text(encoding="utf-8"), re.DOTALL)
+    (quick,) = re.findall(r"```python\n(.*?)```", README.read_text(encoding="utf-8"), re.DOTALL)
     script, said = tmp_path / "train.py", list[str]()
     script.write_text(BEFORE + quick + AFTER)
     assert run_agents([sys.executable, str(script)], 2, environ={"STRETTO_SUMMARY": "1"}, on_line=said.append) == 0
@@ -85,22 +85,11 @@ def test_the_speedups_and_the_models_follow_from_the_measurements() -> None:
     assert set(rows) == expected
 
 
-def test_the_speedups_and_the_models_on_four_hosts_are_the_measured_ones() -> None:
-    text = (README.parent / "docs/benchmarks.md").read_text(encoding="utf-8")
-    section = text.partition("## Four hosts")[2].partition("\n## ")[0]
-    models = {
-        "not that of one machine": "another",
-        "gradients were rounded": "nearly the same",
-        "quantized gradients": "nearly the same",
-        "matches the script running alone": "same",
-        "matches single-machine training": "same",
-    }
-    recipes = train_paced.RECIPES | train_paced.VARIANTS
-    outcomes = FinishedRuns(README.parent / "benchmarks/headline/results/four-hosts.jsonl", four_hosts.Outcome).all
-    assert re.findall(r"^\| (.*?) \| .* \| ([\d.]+) \| (.*) \|$", section, re.M) == [
-        (recipes[one.training].title, f"{one.milliseconds_alone / one.milliseconds:.1f}", models[one.model])
-        for one in outcomes
-    ]
+def test_the_times_to_the_same_loss_and_their_picture_are_the_measured_ones() -> None:
+    folder = README.parent / "benchmarks/headline/results"
+    results = FinishedRuns(folder / "time-to-loss.jsonl", time_to_loss.Result).all
+    assert "\n".join(time_to_loss.list_overview(results)) in (README.parent / "docs/benchmarks.md").read_text("utf-8")
+    assert time_to_loss.draw_chart(results) == (folder / "time-to-loss.svg").read_text("utf-8")
 
 
 def test_the_counts_of_public_programs_are_those_of_their_page() -> None:
