@@ -171,7 +171,7 @@ def test_the_advice_saves_the_restart_of_a_script_that_must_divide_its_epochs():
     [
         ({"steps": 2000}, None, 1),
         ({"steps": 2000, "options": {"divide": "turns"}}, 0, 4),
-        ({"steps": 2100, "seconds": 0.3}, None, 1),
+        ({"steps": 2050, "seconds": 0.3}, None, 1),
         ({"steps": 20_000}, 2000, 1 / (0.1 + 0.9 / 4)),
         ({"options": {"last_step": 4000}}, 2000, 1 / (0.5 + 0.5 / 4)),
         ({}, 2000, 4),
