@@ -25,6 +25,7 @@ from msgspec import Struct
 
 from benchmarks import pages
 from benchmarks.finished_runs import FinishedRuns
+from benchmarks.isolation import ISOLATED
 from benchmarks.rl.results import (
     ALONE,
     APART,
@@ -56,11 +57,6 @@ TURNS: Final = 3
 """How often each speed is measured."""
 PEER_SECONDS: Final = 1800
 """How long a training with another system may take. After an error TorchRL does not end by itself."""
-ISOLATED: Final = (
-    *("unshare", "--net", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"),
-    *("sh", "-c", 'hostname localhost && mount --bind /dev/null /etc/resolv.conf && ip link set lo up && "$@"', "sh"),
-)
-"""Starts a command that reaches only itself and asks no name server. All its processes end with it."""
 ABOUT: Final = (
     "All systems train PPO with the same settings, networks and number of environments, which are divided among the "
     "processes. Steps are those in all environments, and of all actors.\n\n"

@@ -1,0 +1,1 @@
+"""Stretto beside DDP, torchft and a script's own checkpoints."""
