@@ -143,6 +143,7 @@ def _run_child(
     try:
         signal.signal(signal.SIGINT, signal.default_int_handler)
         logging.getLogger("stretto").filters.clear()  # (a simulation in this process has left one)
+        sys.excepthook = sys.__excepthook__  # (a process group in this process has left one that prints its rank)
         gc.freeze()
         null = os.open(os.devnull, os.O_RDWR)
         for fd, other in zip((0, 1, 2), (null, *outputs), strict=True):
