@@ -13,7 +13,11 @@ from test_joined_runs import join as join
 from torch import nn
 from torch.utils.data import DataLoader
 
+from stretto.hooks.settings import Options
 from stretto.joined.protocol.divisions import measuring
+from stretto.joined.protocol.reporting.sync_modes import summarize_model
+from stretto.joined.protocol.run_state import RunConfig, RunState
+from stretto.joined.protocol.sharing import Sharing
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 WIDTH = 400
@@ -81,6 +85,13 @@ def run(join, monkeypatch, tmp_path):
 
     monkeypatch.setattr(measuring, "measure_noise", measure_noise)
     return run
+
+
+def test_the_result_of_turns_also_names_the_measurements_before_them():
+    state = RunState(global_step=900, sharing=Sharing(turns_since=600, has_paired_batches=True))
+    config = RunConfig(options=Options(), machines=2)
+    said = summarize_model(state, config, has_all_data=True, has_false_past=False, explains=True)
+    assert "took turns from step 600" in said and "combined two batches" in said
 
 
 @pytest.mark.sampled(3)

@@ -67,7 +67,7 @@ def summarize_model(
 
 
 def _explain_deviations(state: RunState) -> str:
-    found = dict.fromkeys((find_deviation(state), state.all_reduce.deviation))
+    found = dict.fromkeys((find_deviation(state), state.all_reduce.deviation, _find_pairs(state)))
     return "; also, ".join(explain(one) for one in found if one is not None)
 
 
@@ -89,7 +89,11 @@ def find_deviation(state: RunState) -> Reason | None:
     lost = because(Cause.LOST_UPDATES)
     if state.sharing.missed and lost.replaces(state.all_reduce.deviation):
         return lost
-    return state.all_reduce.deviation or (because(Cause.PAIRED_BATCHES) if state.sharing.has_paired_batches else None)
+    return state.all_reduce.deviation or _find_pairs(state)
+
+
+def _find_pairs(state: RunState) -> Reason | None:
+    return because(Cause.PAIRED_BATCHES) if state.sharing.has_paired_batches else None
 
 
 def describe_model(state: RunState, config: RunConfig) -> str:
