@@ -103,6 +103,20 @@ def test_a_file_that_is_being_written_does_not_replace_a_complete_one(run, tmp_p
     assert (tmp_path / "model").read_text() == "new"
 
 
+def test_a_writer_gets_the_name_of_its_file_since_pytorch_saves_that_too(run, tmp_path):
+    write = "lambda name: Path(name).write_text(Path(name).name)"
+    for files in run_in_each_order(run, tmp_path, [f"paths.save({write}, 'old', lambda: None)"]):
+        assert files == {"old": "old"}
+    assert not list(tmp_path.rglob(".stretto-*"))
+
+
+def test_a_file_that_is_being_saved_outlives_the_deletion_of_its_folder_by_another_copy(run, tmp_path):
+    write = "lambda name: [Path(name).write_text('new'), print(flush=True), sys.stdin.readline()]"
+    assert run(0, f"os.mkdir('{tmp_path}/out'); paths.save({write}, '{tmp_path}/out/model', lambda: None)") == "."
+    assert run(1, f"shutil.rmtree('{tmp_path}/out')") == run(0, "") == "."
+    assert (tmp_path / "out/model").read_text() == "new"
+
+
 def test_a_lock_excludes_the_other_copy(run, tmp_path):
     line = f"lock = open('{tmp_path}/data.lock', 'w'); fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)"
     assert [run(machine, line) for machine in (0, 1)] == [".", "BlockingIOError."]

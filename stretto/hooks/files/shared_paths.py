@@ -28,7 +28,7 @@ from . import listings, logs
 from .config import CACHES, SYSTEM_FOLDERS, SharingConfig
 from .notes import Note, Notes
 from .undo_log import resolve, walk_files
-from .versions import Versions, keep_mode, link, temporary_beside
+from .versions import Versions, keep_mode, link, temporary_beside, temporary_folder_beside
 
 _FILE_ERRORS: Final = ("FileExistsError", "BlockingIOError", "EOFError", "UnpicklingError", "JSONDecodeError")
 _FILE_MESSAGES: Final = ("already exists", "zip archive")
@@ -270,19 +270,21 @@ class SharedPaths:
             _copy_start(path, place, size)
         return place
 
-    def save(self, write: Callable[[Any], Any], name: object, before_showing: Callable[[], None]) -> Any:
+    def save(self, write: Callable[[Any], Any], name: Any, before_showing: Callable[[], None]) -> Any:
         """Return ``write(name)``, for a writer that has finished its file when it returns. The file appears whole."""
         path = self._find_result(name, follows_link=True)
         if path is None or not _is_replaceable(path):
             before_showing()
             return write(name)
-        with temporary_beside(path) as unfinished:
+        with temporary_folder_beside(path) as folder:
+            unfinished = folder / os.path.basename(os.fsdecode(name))  # (PyTorch writes this name into the file)
             result = write(str(unfinished))
             with self._turn(), self._notes.editing(path) as note:
                 keep_mode(path, unfinished)
                 if (place := self._choose_place(note)) == path:
                     before_showing()
                 shutil.move(unfinished, place)
+                folder.rmdir()  # (now, since no other copy walks through its parent)
         return result
 
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
@@ -320,7 +322,7 @@ class SharedPaths:
     def _remove_tree(self, perform: Callable[[], None], top: Path, *_: object) -> None:
         """If another copy uses a part of the folder, only the rest goes."""
         paths = [*top.rglob("*"), top] if _is_folder(top) else []
-        used = {path for path in paths if path.name.startswith(".stretto-")}
+        used = {path for path in paths if any(part.startswith(".stretto-") for part in path.relative_to(top).parts)}
         for path in filter(self._notes.has, paths):
             with self._notes.editing(path) as note:
                 if self._versions.withdraw(note):

@@ -108,11 +108,24 @@ def list_stores(notes: Path) -> list[Path]:
 
 @contextmanager
 def temporary_beside(path: Path) -> Iterator[Path]:
-    temporary = path.with_name(f".stretto-{os.getpid()}-{threading.get_ident()}-{os.urandom(2).hex()}.part")
+    temporary = _name_temporary(path)
     try:
         yield temporary
     finally:
         temporary.unlink(missing_ok=True)
+
+
+@contextmanager
+def temporary_folder_beside(path: Path) -> Iterator[Path]:
+    (folder := _name_temporary(path)).mkdir()
+    try:
+        yield folder
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def _name_temporary(path: Path) -> Path:
+    return path.with_name(f".stretto-{os.getpid()}-{threading.get_ident()}-{os.urandom(2).hex()}.part")
 
 
 def keep_mode(old: Path, new: Path) -> None:
