@@ -295,8 +295,7 @@ def make_trial(name: str, folder: Path, uv: str, environ: Mapping[str, str]) -> 
         return FrameworkTrial(OLDER_FRAMEWORKS[name], tests, folder, uv, environ), OLDER_FRAMEWORKS[name]
     if name == "newest-frameworks":
         tests = ["-m", "", *TESTS_OF_NEWEST_FRAMEWORKS]
-        with_fewer_seeds = {"STRETTO_TEST_SEEDS": "1:13", **environ}
-        return FrameworkTrial(NEWEST_FRAMEWORKS, tests, folder, uv, with_fewer_seeds), NEWEST_FRAMEWORKS
+        return FrameworkTrial(NEWEST_FRAMEWORKS, tests, folder, uv, environ), NEWEST_FRAMEWORKS
     return MixedRun(folder, uv, environ), OLDEST_FOR_SCRIPTS
 
 

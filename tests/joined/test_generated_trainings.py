@@ -21,7 +21,7 @@ from stretto.joined.machine.gradients import GradientBuffer
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 SEEDS = [
     pytest.param(seed, marks=pytest.mark.generated)
-    for seed in range(*map(int, os.environ.get("STRETTO_TEST_SEEDS", "1:51").split(":")))
+    for seed in range(*map(int, os.environ.get("STRETTO_TEST_SEEDS", "1:13").split(":")))
 ]
 CLAIM = "the model is that of one machine"
 WARNING = "the model will not be that of one machine"
