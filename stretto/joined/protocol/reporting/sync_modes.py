@@ -60,6 +60,8 @@ def summarize_model(
     verdict = _VERDICTS["unchecked" if has_false_past and fidelity in ("exact", "rounded") else fidelity]
     if state.use.trainer is not None and state.use.is_undivided:
         verdict = verdict.partition("single-machine")[0] + "the script running alone"
+    elif state.sharing.has_own_loop and verdict == _VERDICTS["exact"]:
+        verdict += ", unless the loop decides by its training metrics"
     if fidelity != "rounded" and state.all_reduce.rounded_steps:
         verdict += ", and gradients were quantized"
     reasons = _explain_deviations(state) if explains and has_all_data else ""  # (else the line before has them)

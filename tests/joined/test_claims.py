@@ -1,0 +1,28 @@
+"""Nothing checks all that a plain loop derives from its machine's samples and losses, so the run says so."""
+
+import pytest
+
+from stretto.hooks.messages.data import DataState
+from stretto.hooks.settings import Options
+from stretto.hooks.shared.recipes import SLICES, Recipe
+from stretto.joined.protocol.divisions.descriptions import describe_slices
+from stretto.joined.protocol.reporting.sync_modes import describe_model, summarize_model
+from stretto.joined.protocol.run_state import RunConfig, RunState
+from stretto.joined.protocol.sharing import Sharing
+from stretto.joined.protocol.status import Report
+
+
+@pytest.mark.parametrize("has_own_loop", [False, True])
+def test_only_the_claim_for_a_plain_loop_depends_on_what_it_decides_by(has_own_loop):
+    state = RunState(sharing=Sharing(has_own_loop=has_own_loop))
+    config = RunConfig(options=Options(), machines=2, division=SLICES)
+    verdict = summarize_model(state, config, has_all_data=True, has_false_past=False, explains=True)
+    assert "It matches" in verdict and ("unless the loop decides by" in verdict) == has_own_loop
+    claim = describe_model(state, config)
+    assert "the model is that of one machine" in claim and ("unless the loop decides by" in claim) == has_own_loop
+
+
+@pytest.mark.parametrize(("is_filled", "advice"), [(False, "do not decide by"), (True, "decide only by")])
+def test_a_plain_loop_that_gets_slices_is_told_what_to_decide_by(is_filled, advice):
+    data = DataState(division=SLICES, recipe=Recipe(slices=8, is_filled=is_filled))
+    assert advice in describe_slices(Report(steps=2, data=data)).caveat
