@@ -277,6 +277,14 @@ def test_memory_that_a_custom_kernel_has_filled_is_no_constant():
     assert "a custom kernel" in Machine(Script(loss), 0).recipe.loss_obstacle
 
 
+def test_the_lengths_of_unpacked_sequences_are_not_taken_for_the_output_of_a_custom_kernel():
+    def loss(m, b):
+        x, lengths = nn.utils.rnn.pad_packed_sequence(pack(b, b.x), batch_first=True)
+        return m(x.sum(1) / lengths[:, None]).square().mean()
+
+    assert "a custom kernel" not in Machine(Script(loss, collate_fn=longest_first), 0).recipe.loss_obstacle
+
+
 def test_the_further_results_of_cudnn_mix_no_samples():
     x = torch.tensor([1, 2, 3]).view(1, 3, 1)
     rnn = Operation("cudnn_rnn", torch.ops.aten._cudnn_rnn.default, {"input": x}, [x], torch.Tensor.byte)

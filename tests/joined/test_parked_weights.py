@@ -5,6 +5,7 @@ import math
 import os
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -16,10 +17,13 @@ from test_one_history import train as train
 from test_shared_steps import ALL_REDUCE, SAME_MODEL
 from test_shared_steps import share as share
 
+from stretto.joined.machine.disk import ThisDisk
 from stretto.joined.machine.disk_tensors import DiskTensors
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.model import Model
 from stretto.joined.protocol.layout import Slot
+from stretto.joined.protocol.machine_use import MachineUse
+from stretto.joined.protocol.run_state import RunState
 
 LARGE = [torch.empty(3000, 2000, device="meta"), torch.empty(3, dtype=torch.float64, device="meta")]
 
@@ -59,6 +63,18 @@ def test_released_slots_and_gradients_take_no_memory():
     assert file.stat().st_blocks * 512 <= 4 * 4096
 
 
+def test_a_large_model_is_copied_once_more_after_the_round_that_leaves_its_script_alone(monkeypatch):
+    """Only a script that knows that it trains alone offers the tensors of its loop, such as moving averages."""
+    monkeypatch.setattr("stretto.joined.machine.disk.MachineResult", Mock())
+    model = Mock(skipped_rounds=0, has_local_steps=False, slots=[Slot("0", "", (3000, 2000), "torch.float32")])
+    disk = ThisDisk(Mock(saved_in=""), Mock(script=None), Mock(label=0, labels=[0]), model, Mock(), Mock())
+    use = MachineUse(trainer=0, has_trained=True)
+    disk.advance(lambda: RunState(round=5, use=use))
+    assert disk.wants_weights
+    disk.advance(lambda: RunState(round=6, use=use))
+    assert not disk.wants_weights
+
+
 @pytest.fixture
 def large_model(monkeypatch):
     """Treat the tiny models like large ones. The library must never get their weights."""
@@ -89,7 +105,9 @@ def test_rounds_inside_an_epoch_copy_no_weights_and_a_restarted_script_still_get
 @pytest.mark.network
 @pytest.mark.slow
 @pytest.mark.usefixtures("large_model", "saved_runs")
-def test_a_run_resumes_exactly_from_the_state_that_was_on_the_disk(train):
+def test_a_run_resumes_exactly_from_the_state_that_was_on_the_disk(train, monkeypatch):
+    """A training may end at any evaluation, so that state is complete although no save is due."""
+    monkeypatch.setattr("stretto.joined.machine.saving.Saver.is_due", False)
     arguments = {"steps": 80, "patience": 6}
     assert train("trainer", ALL_REDUCE, "--restarts=0", ends_at=29, **arguments).code == 1
     ended = train("trainer", ALL_REDUCE, **arguments)
