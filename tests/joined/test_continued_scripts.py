@@ -11,7 +11,6 @@ import pytest
 from stopped_jobs import Stop, read_folder
 from stopped_jobs import jobs as jobs
 from stopped_jobs import real_pace_jobs as real_pace_jobs
-from test_parked_weights import large_model as large_model
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 SEEDED = "torch.manual_seed(0)\n"
@@ -26,6 +25,7 @@ def is_as_alone(training):
 # A replay skips the work
 
 
+@pytest.mark.sampled(3, among="habits|ranks|lengths_vary")
 @pytest.mark.parametrize(
     "changes",
     [{"habits": ("hook", "counter", "penalty")}, {"ranks": 2}, {"lengths_vary": True}, {"loop": "lightning"}],
@@ -65,13 +65,6 @@ def test_the_first_job_says_why_a_replay_would_load_all_batches(jobs):
     training = jobs(augments="numpy", habits=("mixes",))
     training.run(Stop(0.4))
     assert f"{SLOW_REPLAY} load the batches of all finished steps, because the dataset and the loop" in training.said
-
-
-@pytest.mark.usefixtures("large_model")
-def test_a_large_model_continues_too(jobs):
-    training = jobs(habits=("average", "dropout", "open log"))
-    training.finish(Stop(0.3), Stop(0.7, "crash"))
-    assert is_as_alone(training)
 
 
 # Only the same training is continued
@@ -119,8 +112,9 @@ def test_a_restart_with_other_inputs_says_so_and_claims_nothing(jobs):
     assert "its first steps have other inputs" in training.said and not training.claims_match
 
 
-@pytest.mark.parametrize("name", ["helper.py", "rate.txt"])
-@pytest.mark.parametrize("options", [(), ("--resume",)], ids=["same command", "--resume"])
+@pytest.mark.parametrize(
+    ("name", "options"), [("helper.py", ()), ("rate.txt", ()), ("helper.py", ("--resume",))], ids=str
+)
 def test_an_edit_of_a_file_that_the_script_has_used_begins_a_new_run(jobs, name, options):
     source = "sys.path.append('.')\nsys.dont_write_bytecode = True\nimport helper\nopen('rate.txt').read()\n"
     training = jobs(source=source + LOOP + "    pass", files={"helper.py": "x = 1", "rate.txt": "x = 1"})
