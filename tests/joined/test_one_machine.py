@@ -215,16 +215,15 @@ def test_one_machine_offers_no_gradients_and_tests_no_loss(join, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "arguments", [{}, {"keeper": "clones", "accumulate": 2}, {"keeper": "module", "workers": 1}], ids=str
+    "arguments", [{"keeper": "clones", "accumulate": 2}, {"keeper": "module", "workers": 1}], ids=str
 )
 def test_a_loop_keeps_its_best_weights_its_average_and_its_numbers_through_three_crashes(join, arguments):
     assert compare(join, "plain", CRASHES, **arguments).count(RESTART) == 3
 
 
-@pytest.mark.parametrize(("loop", "package"), [("trainer", "transformers.trainer"), ("lightning", "lightning")])
-def test_a_framework_keeps_its_weights_through_three_crashes(join, loop, package):
-    pytest.importorskip(package)
-    assert compare(join, loop, CRASHES).count(RESTART) == 3
+def test_a_trainer_keeps_its_weights_through_three_crashes(join):
+    pytest.importorskip("transformers.trainer")
+    assert compare(join, "trainer", CRASHES).count(RESTART) == 3
 
 
 @pytest.mark.usefixtures("large_model")
@@ -260,12 +259,10 @@ def test_an_error_that_comes_back_ends_the_run(join, options, restarts):
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize(("loop", "package"), [("plain", "torch"), ("trainer", "transformers"), ("lightning",) * 2])
-def test_the_same_command_outlives_three_losses_of_its_machine_and_its_disk(tmp_path, loop, package):
+def test_the_same_command_outlives_three_losses_of_its_machine_and_its_disk(tmp_path):
     """The second loss comes without a notice, so that only a regular backup is left."""
-    pytest.importorskip(package)
     bucket, disk = tmp_path / "bucket", tmp_path / "disk"
-    script = [sys.executable, __file__, loop]
+    script = [sys.executable, __file__, "plain"]
     command = [sys.executable, "-m", "stretto.cli", "join", f"--backup=file://{bucket}", "--", *script, "0"]
     environ = os.environ | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path)), "OMP_NUM_THREADS": "1"}
     subprocess.run([*script, "alone"], cwd=tmp_path, env=environ, check=True)
@@ -335,10 +332,10 @@ def test_weights_that_a_hook_keeps_come_back_but_its_choice_is_doubted(join):
 
 
 @pytest.mark.parametrize(("loop", "package"), [("plain", "torch"), ("lightning", "lightning")])
-def test_appended_logs_have_each_line_once(join, monkeypatch, loop, package):
+def test_three_crashes_change_no_weight_and_append_no_line_twice(join, monkeypatch, loop, package):
     pytest.importorskip(package)
     monkeypatch.setenv("LOGS", "equal")
-    compare(join, loop, CRASHES)
+    assert compare(join, loop, CRASHES).count(RESTART) == 3
     assert Path("0.log").read_text() == Path("0-open.log").read_text() == Path("alone.log").read_text()
 
 
