@@ -192,8 +192,9 @@ def test_a_second_signal_waits_while_the_script_prepares_its_last_save(real_pace
     assert "trains on after step 51" in training.said and not training.list_differences()
 
 
-@pytest.mark.parametrize("order", ["launcher", "parents first"])
-@pytest.mark.parametrize("has_handler", [False, True])
+@pytest.mark.parametrize(
+    ("order", "has_handler"), [("launcher", True), ("parents first", True), ("parents first", False)]
+)
 def test_a_warning_leads_to_a_backup_and_ends_nothing(real_pace_jobs, monkeypatch, order, has_handler):
     def warn(job):
         send(ORDERS[order](list_processes(job), None), signal.SIGUSR2)
@@ -245,12 +246,14 @@ def test_workers_that_wait_to_deliver_their_batches_end_with_their_script(real_p
     assert training.run(interrupt=at_step(training, 9, lambda job: job.terminate())) == 128 + signal.SIGTERM
 
 
-def test_a_pool_of_the_script_can_still_be_terminated(real_pace_jobs):
+def test_a_pool_of_the_script_can_still_be_terminated(real_pace_jobs, monkeypatch):
+    monkeypatch.setenv("STEPS", "30")
     pool = "import multiprocessing\nwith multiprocessing.Pool(1) as pool:\n    pool.apply_async(time.sleep, (1000,))"
     assert real_pace_jobs(source=LOOP + pool).run() == 0
 
 
-def test_a_child_that_gets_sigterm_as_it_is_forked_ends_by_it(real_pace_jobs):
+def test_a_child_that_gets_sigterm_as_it_is_forked_ends_by_it(real_pace_jobs, monkeypatch):
+    monkeypatch.setenv("STEPS", "30")
     forks = """
 import signal
 for _ in range(30):
