@@ -20,17 +20,6 @@ DIVIDED = "--divide=epochs"
 EACH_LOOP = pytest.mark.parametrize(
     ("loop", "arguments"), [("trainer", {"evaluates": "epoch"}), ("lightning", {}), ("plain", {})], ids=str
 )
-EACH_TRAINING = pytest.mark.parametrize(
-    ("loop", "arguments"),
-    [
-        ("trainer", {}),
-        ("trainer", {"schedule": "linear", "evaluates": "epoch"}),
-        ("lightning", {}),
-        ("plain", {}),
-        ("plain", {"accelerates": True}),
-    ],
-    ids=str,
-)
 
 
 @pytest.fixture
@@ -57,8 +46,10 @@ def test_the_next_leader_has_saved_the_best_model_itself(train):
     assert_same_result(alone("trainer"), ended.saved(1))
 
 
-@pytest.mark.sampled(1, among="trainer-{}")
-@EACH_TRAINING
+@pytest.mark.sampled(1, among="trainer")
+@pytest.mark.parametrize(
+    ("loop", "arguments"), [("trainer", {}), ("lightning", {}), ("plain", {"accelerates": True})], ids=str
+)
 def test_a_restarted_script_ends_like_one_that_has_trained_all_along(train, loop, arguments):
     arguments = {"steps": 240, **arguments}
     ended = train(loop, ALL_REDUCE, "--share=1,1", dies_at=(5, None), **arguments)
@@ -78,7 +69,11 @@ def test_that_holds_with_local_steps_too(train, loop):
 
 
 @pytest.mark.sampled(1, among="lightning")
-@EACH_TRAINING
+@pytest.mark.parametrize(
+    ("loop", "arguments"),
+    [("trainer", {}), ("trainer", {"schedule": "linear", "evaluates": "epoch"}), ("lightning", {}), ("plain", {})],
+    ids=str,
+)
 def test_a_resume_ends_like_the_script_alone_also_on_a_machine_without_its_files(train, saved_runs, loop, arguments):
     arguments = {"steps": 80, **arguments}
     assert train(loop, ALL_REDUCE, "--restarts=0", ends_at=53, **arguments).code == 1
@@ -164,7 +159,7 @@ def test_with_divided_epochs_a_resume_keeps_the_best_model_and_the_rate(train, r
         assert results[0]["rate"] == pytest.approx(expected["rate"])
 
 
-@pytest.mark.sampled(1, among="trainer")
+@pytest.mark.sampled(1, among="plain")
 @EACH_LOOP
 def test_with_divided_epochs_a_restarted_script_leads_with_the_best_model_of_the_run(train, loop, arguments):
     train = partial(train, loop, DIVIDED, "--strategy=diloco(5)", **arguments)

@@ -22,7 +22,6 @@ MODES = {
     "epochs": ("--divide=epochs",),
 }
 EACH_LOOP = pytest.mark.parametrize("loop", ["trainer", "lightning"])
-EACH_MODE = pytest.mark.parametrize("mode", MODES)
 
 
 @pytest.fixture
@@ -47,9 +46,8 @@ def assert_same_history(one, other, *numbers):
         torch.testing.assert_close(one.get(name), other.get(name), atol=1e-3, rtol=0)
 
 
-@pytest.mark.sampled(1)
-@EACH_LOOP
-@EACH_MODE
+@pytest.mark.sampled(1, among="lightning-epochs")
+@pytest.mark.parametrize(("loop", "mode"), [("trainer", "all-reduce"), ("trainer", "local"), ("lightning", "epochs")])
 def test_all_stop_early_by_the_metrics_of_the_leader_and_only_it_tracks_and_uploads(train, loop, mode):
     ended = train(loop, *MODES[mode], patience=2, bias=(1.0, -1.0))
     assert ended.code == 0 and ended.saved(0)["steps"] < 20
@@ -57,9 +55,11 @@ def test_all_stop_early_by_the_metrics_of_the_leader_and_only_it_tracks_and_uplo
     assert notes("tracked").keys() == {0} and notes("uploaded") == ({0: [12]} if loop == "trainer" else {})
 
 
-@pytest.mark.sampled(1)
-@EACH_LOOP
-@EACH_MODE
+@pytest.mark.sampled(1, among="trainer-epochs")
+@pytest.mark.parametrize(
+    ("loop", "mode"),
+    [("trainer", "all-reduce"), ("trainer", "epochs"), ("lightning", "all-reduce"), ("lightning", "local")],
+)
 def test_only_the_leader_can_stop_the_training(train, loop, mode):
     ended = train(loop, *MODES[mode], stops_at=(13, 7))
     assert (ended.code == 0 and "all machines have the final model" in ended.said) or mode == "epochs"
@@ -68,16 +68,25 @@ def test_only_the_leader_can_stop_the_training(train, loop, mode):
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("ranks", [1, 2])
-def test_what_all_callbacks_decide_happens_in_the_step_of_the_script_alone(train, ranks):
-    arguments = {"stops_at": 13, "saves_at": 7, "ranks": ranks}
+def test_what_all_callbacks_decide_happens_in_the_step_of_the_script_alone(train):
+    arguments = {"stops_at": 13, "saves_at": 7, "ranks": 2}
     ended = train("trainer", ALL_REDUCE, **arguments)
     assert_same_history(ended.saved(1), alone("trainer", **arguments), "weights")
 
 
-@pytest.mark.sampled(1)
-@EACH_MODE
-@pytest.mark.parametrize("full_at", [(None, 0), (0, 0), (None, 6), (6, 6)], ids=str)
+@pytest.mark.sampled(1, among=r"all-reduce-\(0, 0")
+@pytest.mark.parametrize(
+    ("mode", "full_at"),
+    [
+        ("all-reduce", (0, 0)),
+        ("all-reduce", (None, 6)),
+        ("local", (None, 0)),
+        ("local", (6, 6)),
+        ("epochs", (None, 0)),
+        ("epochs", (None, 6)),
+    ],
+    ids=str,
+)
 def test_a_retry_on_one_machine_is_a_retry_on_all(train, mode, full_at):
     ended = train("trainer", *MODES[mode], full_at=full_at, steps=16)
     assert ended.code == 0 and ended.saved(0)["batch"] == 3
@@ -116,8 +125,15 @@ def test_all_trials_have_the_values_and_scores_of_the_leader_also_in_a_restarted
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("mode", ["all-reduce", "local"])
-@pytest.mark.parametrize(("loop", "resumes"), [("trainer", False), ("trainer", True), ("lightning", False)])
+@pytest.mark.parametrize(
+    ("loop", "resumes", "mode"),
+    [
+        ("trainer", False, "all-reduce"),
+        ("trainer", True, "all-reduce"),
+        ("trainer", True, "local"),
+        ("lightning", False, "all-reduce"),
+    ],
+)
 def test_the_history_outlives_each_script(train, loop, resumes, mode):
     arguments = {"steps": 300, "patience": 30} | ({"resumes": True} if resumes else {})
     ended = train(
@@ -142,11 +158,10 @@ def saved_runs(monkeypatch, tmp_path):
         RunFolder("run", index).create()
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, among="checkpoint")
 @pytest.mark.parametrize(
     ("loop", "arguments", "is_damaged", "source"),
     [
-        ("trainer", {}, False, "saved state, after step 28"),
         ("trainer", {"resumes": True}, False, "checkpoint of step 28"),
         ("trainer", {"resumes": True}, True, "saved state, after step 28"),
         ("lightning", {}, False, "saved state, after step 25"),

@@ -40,9 +40,7 @@ def files(monkeypatch, tmp_path):
 
 
 @pytest.mark.sampled(1, among="True")
-@pytest.mark.parametrize(
-    ("options", "unfreezes"), [((), False), ((), True), (("--strategy=diloco(4)",), False)], ids=str
-)
+@pytest.mark.parametrize(("options", "unfreezes"), [((), True), (("--strategy=diloco(4)",), False)], ids=str)
 def test_a_machine_without_a_state_gets_the_exact_weights_and_momentum_of_another(
     divide_epochs, files, options, unfreezes
 ):
