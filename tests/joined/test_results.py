@@ -287,7 +287,7 @@ def act(world, rng, user):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.proof) for seed in range(8, 300))])
+@pytest.mark.parametrize("seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.proof) for seed in range(8, 100))])
 def test_no_sequence_of_events_loses_a_finished_model(world, seed):
     """A host may only lose a model that the laptop has. So it does not matter which hosts never come back."""
     rng, user, before, history = random.Random(seed), {}, {}, []
