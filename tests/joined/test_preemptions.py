@@ -240,6 +240,7 @@ def test_workers_that_wait_to_deliver_their_batches_end_with_their_script(real_p
         batches = iter(loader)
         for _ in make_steps(nn.Linear(4, 1), int(os.environ.get("STEPS", 3)), lambda: next(batches)[0]):
             time.sleep(0.05)
+        del batches  # (a fork lacks the handler by which multiprocessing ends its workers at the exit)
     """
     training = real_pace_jobs(source=source)
     monkeypatch.setenv("STEPS", "999")
