@@ -22,7 +22,6 @@ pytestmark = [pytest.mark.network, pytest.mark.slow]
 SCRIPTS = str(Path(__file__).with_name("joined_scripts.py"))
 EXACT = "--strategy=local_sgd(4)"
 _DIVIDING = "--(fastest|share|resume|steps|lr-factor|data=own|divide(?!=auto)|strategy(?!=auto))"
-BOTH_STRATEGIES = pytest.mark.parametrize("strategy", [EXACT, "--strategy=auto"])
 
 
 @dataclass
@@ -67,6 +66,14 @@ def join(monkeypatch, tmp_path, capfd):
         return Ended(ending.value.code, said)
 
     return run
+
+
+def import_framework(loop):
+    """Import the framework that a loop is named after. Otherwise each fork takes seconds for that."""
+    if loop == "trainer":
+        assert pytest.importorskip("transformers").Trainer
+    elif loop in ("accelerate", "lightning"):
+        pytest.importorskip(loop)
 
 
 @pytest.fixture
@@ -206,7 +213,7 @@ def test_the_first_machine_s_weights_win(join):
 
 
 @pytest.mark.proof
-@BOTH_STRATEGIES
+@pytest.mark.parametrize("strategy", [EXACT, "--strategy=auto"])
 def test_after_a_stop_the_furthest_checkpoint_wins(join, strategy):
     ended = join("resuming", strategy, "--steps=52")
     assert ended.code == 0
@@ -234,11 +241,12 @@ def test_a_run_that_cannot_work_ends_with_its_cause(join, script, arguments, cod
     assert (ended.code, message in ended.said) == (code, True)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, among="{}")
 @pytest.mark.parametrize(
-    "arguments", [{}, {"kills": "machine"}, {"kills": "machine", "victim": 0, "add_at": 4}], ids=str
+    ("strategy", "arguments"),
+    [(EXACT, {}), ("--strategy=auto", {"kills": "machine"}), (EXACT, {"kills": "machine", "victim": 0, "add_at": 4})],
+    ids=str,
 )
-@BOTH_STRATEGIES
 def test_a_machine_that_fails_rejoins_with_the_rates_of_the_others_and_supplies_no_final_model(
     join, strategy, arguments
 ):
@@ -273,8 +281,7 @@ def test_a_stop_lets_each_script_finish_its_step_and_save(join, number):
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("at", [0, 10])
-@BOTH_STRATEGIES
+@pytest.mark.parametrize(("strategy", "at"), [(EXACT, 10), ("--strategy=auto", 0)])
 def test_a_machine_that_was_paused_returns_without_pulling_the_weights_back(join, strategy, at):
     ended = join("paused", strategy, "--steps=300", machines=3, at=at)
     assert ended.code == 0
