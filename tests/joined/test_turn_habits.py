@@ -6,6 +6,7 @@ from collections import deque
 
 import pytest
 import torch
+from test_joined_runs import import_framework
 from test_joined_runs import join as join
 from test_turns import BATCH, COUNTS, EPOCHS, SAMPLES, STEPS, TURNS, Numbers, Tally
 from test_turns import linear_rate as linear_rate
@@ -15,6 +16,7 @@ from torch.utils.data import DataLoader
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 BAD = 101
+FRAMEWORKS = {"skipping_prepared": "accelerate", "manual": "lightning", "evaluating": "trainer"}
 
 
 def step(model, optimizer, batch):
@@ -298,7 +300,11 @@ def evaluating(model, optimizer):
 
 @pytest.fixture
 def run(join):
-    return lambda loop, *options, **arguments: join(loop, *options, file=__file__, **arguments)
+    def run(loop, *options, **arguments):
+        import_framework(FRAMEWORKS.get(loop))
+        return join(loop, *options, file=__file__, **arguments)
+
+    return run
 
 
 def read_equal_weights(ended):

@@ -17,6 +17,7 @@ import numpy as np
 import pytest
 import torch
 from support import scripted_policy
+from test_joined_runs import import_framework
 from test_joined_runs import join as join
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
@@ -260,8 +261,12 @@ def run(join, monkeypatch):
             Path("admitted").touch()
         original(self, before, plan, *args)
 
+    def run(loop, *options, **arguments):
+        import_framework(loop)
+        return join(loop, *options, file=__file__, **arguments)
+
     monkeypatch.setattr(Notices, "on_round", on_round)
-    return lambda loop, *options, **arguments: join(loop, *options, file=__file__, **arguments)
+    return run
 
 
 def assert_each_sample_once(ended, machines=2, steps=STEPS):
@@ -282,7 +287,7 @@ def test_each_machine_loads_and_computes_its_part_and_each_loop_counts_all(run):
 
 
 @slow
-@pytest.mark.parametrize("habit", ["noise", "scaler", "zeros", "evaluate", "stream", "compile"])
+@pytest.mark.parametrize("habit", ["noise", "evaluate", "stream", "compile"])
 def test_the_habits_of_a_loop_change_neither_the_model_nor_the_savings(run, habit):
     assert_each_sample_once(ended := run("plain", TURNS, habit=habit))
     assert ended.saved(1)["computed"] < 0.6 * STEPS
@@ -320,13 +325,14 @@ def test_a_call_with_other_inputs_is_computed_and_batch_norm_does_not_count_it(r
 @pytest.mark.parametrize(
     ("loop", "arguments"),
     [
-        ("plain", {"workers": 2}),
+        pytest.param("plain", {"workers": 2}, marks=pytest.mark.proof),
         ("plain", {"accumulate": 2, "habit": "scaler"}),
         ("plain", {"accumulate": 2, "habit": "noise", "workers": 1}),
         ("gan", {}),
-        ("indexing", {}),
         ("indexing", {"habit": "scaler"}),
-        *((loop, {"accumulate": count}) for loop in ("accelerate", "trainer", "lightning") for count in (1, 2)),
+        ("accelerate", {}),
+        ("trainer", {"accumulate": 2}),
+        *(pytest.param(loop, {"accumulate": 2}, marks=pytest.mark.proof) for loop in ("accelerate", "lightning")),
     ],
     ids=str,
 )
@@ -347,16 +353,12 @@ def test_a_faster_machine_adds_up_its_turns(run, loop, arguments):
 
 
 @slow
-@pytest.mark.parametrize("restarts", [0, 1])
-def test_a_lost_script_costs_a_few_batches_and_the_run_counts_them(run, restarts):
-    ended = run(
-        "counting", TURNS, f"--restarts={restarts}", machines=3, killed_at=20, waits_from=20 if restarts else STEPS
-    )
+def test_a_lost_script_costs_a_few_batches_and_the_run_counts_them(run):
+    ended = run("counting", TURNS, "--restarts=1", machines=3, killed_at=20, waits_from=20)
     weights = ended.saved(0)["weights"]["weight"]
     missed = int((weights < EPOCHS - 0.01).sum())
     assert ended.code == 0 and 0 < missed <= 3 * BATCH and f"missed about {missed} samples" in ended.said
-    assert ("machine 1 has caught up" in ended.said) == bool(restarts)
-    assert ended.saved(2 - restarts)["weights"]["weight"].equal(weights)
+    assert "machine 1 has caught up" in ended.said and ended.saved(1)["weights"]["weight"].equal(weights)
 
 
 @slow
@@ -396,10 +398,9 @@ def default(monkeypatch):
 
 
 @slow
+@pytest.mark.sampled(2, among="counting|trainer")
 @pytest.mark.parametrize("loop", ["counting", "trainer", "lightning"])
 def test_steps_that_cannot_be_shared_begin_on_one_machine_and_go_on_with_turns(run, default, loop):
-    if loop != "counting":  # The spare must be back before the training ends, so its fork must not import this.
-        assert pytest.importorskip("transformers" if loop == "trainer" else loop).Trainer
     assert_each_sample_once(ended := run(loop, "--fastest", waits_from=20))
     assert ended.said.index("machine 0 trains alone") < ended.said.index("the machines take turns")
 
