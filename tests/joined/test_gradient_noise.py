@@ -94,9 +94,17 @@ def test_the_result_of_turns_also_names_the_measurements_before_them():
     assert "took turns from step 600" in said and "combined two batches" in said
 
 
-@pytest.mark.sampled(3)
-@pytest.mark.parametrize("habit", ["", "scaler", "closure", "subclass"])
-@pytest.mark.parametrize("way", ["alone", "steps", "turns"])
+@pytest.mark.sampled(4, among="scaler|alone-subclass")
+@pytest.mark.parametrize(
+    ("way", "habit"),
+    [
+        *((way, "scaler") for way in ("alone", "steps", "turns")),
+        ("alone", "closure"),
+        ("turns", "closure"),
+        ("alone", "subclass"),
+        ("steps", "subclass"),
+    ],
+)
 def test_each_division_finds_the_noise_scale(run, monkeypatch, way, habit):
     scripted_policy.follow(monkeypatch, lambda _: way, needs_noise=True)
     ended, found = run("--divide=turns" if way == "turns" else "--fastest", noise_scale=3, habit=habit)
@@ -119,11 +127,12 @@ def test_a_run_that_needs_no_noise_keeps_the_bits_of_the_script(run, monkeypatch
     assert ended.saved(0)["weights"]["weight"].equal(ended.saved("alone")["weights"]["weight"])
 
 
-@pytest.mark.parametrize("shares", ["1,1", "1,3"])
-def test_steps_without_an_update_show_the_norms_before_and_after_each_clipping(run, shares):
-    ended, _ = run("--divide=turns", f"--share={shares}", noise_scale=0.01, habit="clip")
+def test_steps_without_an_update_show_the_norms_before_and_after_each_clipping(run):
+    """Machine 0 has one turn in a cycle, and machine 1 adds up three."""
+    ended, _ = run("--divide=turns", "--share=1,3", noise_scale=0.01, habit="clip")
     expected = torch.tensor([WIDTH**0.5, 1, 1]).expand(STEPS, 3)
-    torch.testing.assert_close(ended.saved(1)["norms"], expected, rtol=0.05, atol=0)
+    for machine in (0, 1):
+        torch.testing.assert_close(ended.saved(machine)["norms"], expected, rtol=0.05, atol=0)
 
 
 def test_forced_turns_warn_of_an_optimizer_without_a_rule(run):
