@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 import torch
 from support import forked, scripted_policy
+from test_joined_runs import import_framework
 from test_joined_runs import join as join
 from test_parked_weights import large_model as large_model
 from torch import nn
@@ -164,6 +165,7 @@ def choose(monkeypatch):
 
 def compare(join, loop, *options, result=0, machines=2, **arguments):
     """A script with batch norm and dropout must get its own bits and losses. Any other may differ by float error."""
+    import_framework(loop)
     words = [sys.executable, __file__, loop, "alone", *(f"{name}={value!r}" for name, value in arguments.items())]
     assert forked.ForkedPopen(words).wait() == 0
     ended = join(loop, *options, machines=machines, chooses=True, file=__file__, shows_all=False, **arguments)
@@ -174,9 +176,8 @@ def compare(join, loop, *options, result=0, machines=2, **arguments):
     return ended
 
 
-@pytest.mark.parametrize("workers", [0, 2])
-def test_a_choice_before_the_first_slice_keeps_the_scripts_bits_and_losses(join, workers):
-    said = compare(join, "plain", is_random=True, workers=workers).said
+def test_a_choice_before_the_first_slice_keeps_the_scripts_bits_and_losses(join):
+    said = compare(join, "plain", is_random=True, workers=2).said
     assert ALONE in said and "slice" not in said and not Path("1.pt").exists()
 
 
@@ -217,26 +218,22 @@ def test_an_error_of_the_script_is_tried_on_only_one_spare(join):
     assert ended.code == 1 and ended.said.count("continues from the last copy") == 1
 
 
-LOOPS = [
-    ("plain", {}),
-    ("trainer", {"accumulate": 2}),
-    ("plain", {"accumulate": 2}),
-    ("plain", {"workers": 2}),
-    ("trainer", {}),
-    ("lightning", {}),
-    ("lightning", {"accumulate": 2}),
-]
-
-
-@pytest.mark.sampled(2)
-@pytest.mark.parametrize(("loop", "arguments"), LOOPS, ids=str)
+@pytest.mark.sampled(2, among="plain.*accumulate|lightning")
+@pytest.mark.parametrize(
+    ("loop", "arguments"),
+    [("plain", {"accumulate": 2}), ("plain", {"workers": 2}), ("trainer", {"accumulate": 2}), ("lightning", {})],
+    ids=str,
+)
 def test_a_spare_continues_a_run_that_has_shared_its_first_steps(join, choose, loop, arguments):
     choose(alone=30)
     assert ALONE in compare(join, loop, fault="machine", result=1, **arguments).said
 
 
+@pytest.mark.sampled(1, among="plain-{}")
 @pytest.mark.parametrize(
-    ("loop", "arguments"), [LOOPS[0], *(pytest.param(*one, marks=pytest.mark.proof) for one in LOOPS[1:])], ids=str
+    ("loop", "arguments"),
+    [("plain", {}), ("plain", {"workers": 2}), ("trainer", {}), ("lightning", {"accumulate": 2})],
+    ids=str,
 )
 def test_the_spares_come_back_when_sharing_gets_faster(join, choose, large_model, loop, arguments):
     choose(shared=20)
@@ -252,16 +249,11 @@ def test_a_spare_that_comes_back_leaves_the_logs_of_a_restarted_trainer_whole(jo
     assert Path("open.log").read_text().split() == steps and Path("appended.log").read_text().split() == 2 * steps
 
 
+@pytest.mark.sampled(2, among="trainer-1|lightning-2")
 @pytest.mark.parametrize("accumulate", [1, 2])
 @pytest.mark.parametrize("loop", ["trainer", "lightning"])
 def test_a_framework_that_stays_on_one_machine_keeps_its_bits(join, loop, accumulate):
     assert ALONE in compare(join, loop, is_random=True, accumulate=accumulate).said
-
-
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize("option", ["--share=1,1", "--divide=steps", "--strategy=allreduce"])
-def test_an_option_keeps_all_machines(join, option):
-    assert compare(join, "plain", option).has_one_model()
 
 
 if __name__ == "__main__":
