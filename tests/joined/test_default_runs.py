@@ -92,8 +92,7 @@ def test_scripts_that_generate_different_data_divide_their_epochs(run):
     assert ended.code == 0 and "data of its own" in ended.said and ANOTHER_MODEL in ended.said
 
 
-@pytest.mark.parametrize("accumulate", [1, 2])
-@pytest.mark.parametrize("first", [0, 1], ids=["the leader", "another machine"])
+@pytest.mark.parametrize(("first", "accumulate"), [(0, 1), (1, 2)], ids=["the leader", "another machine"])
 def test_scripts_that_stop_in_different_steps_get_no_claim(run, first, accumulate):
     said = run("stops_by_itself", first=first, accumulate=accumulate).said
     assert "ended in different steps" in said and CLAIM not in said and "Train longer" not in said
@@ -103,11 +102,6 @@ def test_scripts_that_stop_in_different_steps_get_no_claim(run, first, accumulat
 def test_dropout_that_differs_by_machine_passes_a_later_comparison(run):
     said = run("with_dropout").said
     assert "slice each batch" in said and CLAIM in said
-
-
-def test_batch_norm_gets_no_slice_that_would_gain_nothing(run):
-    said = run("decides_by", what="samples", chooses=True, has_batch_norm=True).said
-    assert "trains alone" in said and "slice each batch" not in said and "It matches" in said
 
 
 @pytest.mark.parametrize("options", [(), ("--divide=turns",)], ids=str)

@@ -49,11 +49,11 @@ def test_a_framework_writes_no_checkpoint_and_starts_no_tracker(plan, script):
     for row in found["forecasts"]:  # By the times of its steps, a long training may change to turns later.
         assert row["machines"] > 4 or row["division"] == ("turns" if row["turns_after"] else "batches")
     assert found["said"].splitlines()[-1].endswith(f"planned_scripts.py {script}")
+    assert script != "lightning" or found["steps"] == 750
 
 
-@pytest.mark.parametrize(("accumulation", "steps"), [("1", 3000), ("4", 750)])
-def test_lightning_tells_its_length_on_one_machine(plan, accumulation, steps):
-    assert plan("lightning", accumulation)["steps"] == steps
+def test_lightning_tells_its_length_on_one_machine(plan):
+    assert plan("lightning", "1")["steps"] == 3000
 
 
 def test_a_plain_loop_is_ended_before_it_replaces_its_model(plan):
@@ -185,7 +185,7 @@ def test_an_error_takes_the_place_of_the_forecast(plan, script, options, code, e
 
 
 @pytest.mark.sampled(1, among="13")  # (it has a micro-batch for two machines, but not for four)
-@pytest.mark.parametrize("seed", range(1, 25))
+@pytest.mark.parametrize("seed", [2, 3, 4, 5, 6, 9, 13, 16, 24])  # (each loop, with few and many micro-batches)
 def test_the_forecast_names_the_division_that_the_run_chooses(plan, join, seed):
     machines = 2 if generated_scripts.draw(seed).machines == 2 else 4
     rows = plan(str(seed), "0", "failure=''", options=["--steps=100"], file=generated_scripts.__file__)["forecasts"]
