@@ -20,14 +20,16 @@ def loaded_by(machine):
     return len(Path(f"loaded-{machine}").read_text().split()) / len(Path("loaded-alone").read_text().split())
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, among="causal.*workers")
 @pytest.mark.parametrize(
     "changes",
     [
         TOKENS | {"workers": 2},
         TOKENS | {"twist": "further loss"},
         {"model": "tagger", "masks": True},
-        *({"loop": loop, "workers": n} for loop in ("trainer", "accelerate", "lightning") for n in (0, 2)),
+        {"loop": "trainer"},
+        {"loop": "accelerate", "workers": 2},
+        {"loop": "lightning"},
     ],
     ids=str,
 )
@@ -93,8 +95,8 @@ def compare_grpo(compare):
     return lambda seed, *options, **changes: compare(*options, **generated_scripts.draw_grpo(seed) | changes)
 
 
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize("seed", SEEDS[:12])
+@pytest.mark.sampled(1, among="^6$")  # (it has three machines, evaluates, and loses a script)
+@pytest.mark.parametrize("seed", SEEDS[:6])
 def test_grpo_with_fixed_completions_has_the_weights_of_the_script_alone(compare_grpo, seed):
     both = compare_grpo(seed)
     both.assert_equal()

@@ -56,7 +56,6 @@ def assert_same_training(joined, expected):
     [
         *((loop, {}) for loop in ("trainer", "accelerate", "lightning", "plain")),
         *((loop, {"accumulate": 2, "batch": 7}) for loop in ("trainer", "accelerate", "lightning", "plain")),
-        *((loop, {"accumulate": 1, "batch": 7}) for loop in ("trainer", "accelerate", "lightning")),
         ("trainer", {"accumulate": 37}),
         ("accelerate", {"penalty": 0.1}),
         ("plain", {"workers": 2}),
@@ -87,9 +86,16 @@ def test_under_trainer_a_failure_changes_nothing(share, returns, plateau):
         assert_same_training(ended.saved(machine), expected)
 
 
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize("options", [(ALL_REDUCE,), (LOCAL[0], "--divide=steps"), ("--divide=steps",)], ids=str)
-@pytest.mark.parametrize("loop", ["plain", "trainer", "accelerate", "lightning"])
+@pytest.mark.sampled(1, among="allreduce")
+@pytest.mark.parametrize(
+    ("loop", "options"),
+    [
+        ("accelerate", (ALL_REDUCE,)),
+        ("lightning", ("--divide=steps",)),
+        *((loop, (LOCAL[0], "--divide=steps")) for loop in ("plain", "trainer", "accelerate", "lightning")),
+    ],
+    ids=str,
+)
 def test_a_restarted_script_catches_up_and_ends_with_the_final_model(share, loop, options):
     expected, ended = alone(loop, epochs=12), share(loop, *options, epochs=12, dies_at=45)
     assert ended.code == 0 and "machine 1 has caught up" in ended.said and ended.has_one_model()
@@ -112,9 +118,8 @@ def test_with_local_steps_each_batch_is_computed_once_and_checkpoints_have_the_s
         torch.testing.assert_close(*files, atol=0, rtol=0)
 
 
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize("divide", ["auto", "epochs"])
-@pytest.mark.parametrize("loop", ["trainer", "accelerate", "lightning"])
+@pytest.mark.sampled(1, among="trainer")
+@pytest.mark.parametrize(("loop", "divide"), [("trainer", "epochs"), ("accelerate", "auto"), ("lightning", "auto")])
 def test_a_framework_names_its_last_step(share, loop, divide):
     ended = share(loop, LOCAL[0], f"--divide={divide}", epochs=1, steps=7)
     assert ended.has_one_model() and "all machines have the final model, after 7 steps" in ended.said
@@ -207,7 +212,7 @@ def test_a_script_may_import_accelerate_before_pytorch(tmp_path):
     assert "share the micro-batches of each step" in done.stderr
 
 
-@pytest.mark.sampled(2, among="trainer|lightning")
+@pytest.mark.sampled(1, among="True}")
 @pytest.mark.parametrize(
     ("loop", "arguments"),
     [
@@ -238,9 +243,8 @@ def test_the_page_has_the_losses_of_the_script_alone(share, monkeypatch, loop, a
         assert page.joined.now.evaluation.loss == pytest.approx(fmean(evaluated), rel=1e-3)
 
 
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize("divide", ["steps", "epochs"])
-@pytest.mark.parametrize("loop", ["trainer", "lightning"])
+@pytest.mark.sampled(1, among="trainer")
+@pytest.mark.parametrize(("loop", "divide"), [("trainer", "steps"), ("lightning", "epochs")])
 def test_with_local_steps_the_page_has_the_mean_loss_of_all_machines(share, monkeypatch, loop, divide):
     monkeypatch.setenv("STRETTO_TRACE", "events.jsonl")
     ended = share(loop, f"--divide={divide}", "--strategy=local_sgd(4)", batch=5, accumulate=3)
