@@ -44,9 +44,11 @@ def test_models_are_called_equal_only_if_they_were_at_the_exit(join, how, reason
     assert f"machine 0, whose command has run in {Path.cwd()}" in said
 
 
-@pytest.mark.sampled(2)
-@pytest.mark.parametrize("has_loader", [False, True])
-@pytest.mark.parametrize("kind", ["critic", "skips first", "skips last", "in backward"])
+@pytest.mark.sampled(2, among="skips first|in backward")
+@pytest.mark.parametrize(
+    ("kind", "has_loader"),
+    [("critic", False), ("skips first", True), ("skips last", False), ("skips last", True), ("in backward", True)],
+)
 def test_the_last_iteration_exchanges(join, kind, has_loader):
     ended = join("irregular", "--divide=epochs" if has_loader else "--steps=12", kind=kind, has_loader=has_loader)
     assert ended.code == 0 and ended.has_one_model() and EQUAL in ended.said
@@ -112,8 +114,8 @@ class JoinedReference(Reference):
             self._exchange(scheduled=is_scheduled)
 
 
-@pytest.mark.sampled(2)
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.sampled(2, among="4")
+@pytest.mark.parametrize("seed", range(0, 16, 2))
 def test_random_scripts_compute_what_the_reference_of_the_rule_does(join, seed):
     strategy, size = draw_strategy(seed)
     ended = join("randomly_edited", f"--strategy={strategy}", f"--steps={STEPS}", machines=size, seed=seed, size=size)

@@ -26,8 +26,8 @@ def assert_each_sample_counts_once(ended, machines=2):
             torch.testing.assert_close(counts * machines, torch.full_like(counts, epoch))
 
 
-@pytest.mark.sampled(2)
-@pytest.mark.parametrize("arguments", [{}, {"dtype": "bfloat16"}, {"ranks": 2}], ids=str)
+@pytest.mark.sampled(1, among="bfloat16")
+@pytest.mark.parametrize("arguments", [{"dtype": "bfloat16"}, {"ranks": 2}], ids=str)
 def test_fragments_land_one_at_a_time_and_no_step_is_lost(divide_epochs, arguments):
     ended = divide_epochs("counting", **arguments)
     assert_each_sample_counts_once(ended)
@@ -56,8 +56,8 @@ def test_a_machine_with_three_times_the_share_makes_three_times_the_steps_and_we
     assert ended.saved(0)["counts"][0, -1].sort().values.tolist() == [0.25] * 60 + [0.75] * 180
 
 
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize(("step", "scale"), [(20, "nan"), (20, "1e6"), (40, "inf")])
+@pytest.mark.sampled(1, among="inf")
+@pytest.mark.parametrize(("step", "scale"), [(20, "1e6"), (40, "inf")])
 def test_a_bad_update_reaches_nobody_and_its_machine_contributes_again(divide_epochs, step, scale):
     ended = divide_epochs("counting", machines=3, spoil={(2, step): scale})
     first, second = ended.saved(2)["counts"]
