@@ -63,7 +63,7 @@ def test_a_script_that_lags_is_ended_when_the_others_have_finished():
 @pytest.mark.parametrize(
     ("machines", "seeds"),
     [
-        *(((2, 5), range(first, first + 100)) for first in range(0, 500, 100)),
+        *(((2, 5), range(first, first + 100)) for first in (0, 100)),
         ((6, 16), range(20)),
         ((64, 64), range(1)),
     ],

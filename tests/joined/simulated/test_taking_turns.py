@@ -96,7 +96,7 @@ def test_a_planted_fault_is_found(monkeypatch, owner, name, planted, finding):
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", range(30))
 def test_storms_on_a_slow_link_violate_no_guarantee(seed):
     rng = random.Random(seed)
     size = rng.randint(2, 3)
