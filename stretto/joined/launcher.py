@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import shlex
-import shutil
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
@@ -16,7 +15,7 @@ from msgspec.structs import replace
 
 from stretto.core.decoding import decode_json
 from stretto.errors import ScriptFailed, UsageError
-from stretto.hooks.files.versions import list_stores
+from stretto.hooks.files.versions import remove_hidden_folders
 from stretto.joined.backup import buckets
 from stretto.joined.launch import SHARED_PATHS_VARIABLE, Launch
 from stretto.joined.saved.header import read_header
@@ -72,7 +71,7 @@ def run_imitated(
         common = agent_environment(environ, address, machines, 0, secret, "tcp", None, run.folder, options)
         common["OMP_NUM_THREADS"] = launch.threads or "1"
         (notes := run.folder / ".stretto-paths").mkdir()  # (no hook takes this name for a file of the script)
-        cleanup.callback(_remove_hidden_versions, notes)
+        cleanup.callback(remove_hidden_folders, notes)
         common[SHARED_PATHS_VARIABLE] = str(notes)
         command = [sys.executable, "-P", "-m", MACHINE_MODULE, encode(launch)]
         for label in range(machines):
@@ -84,11 +83,6 @@ def run_imitated(
             if not codes:
                 raise
             return codes[0] or ScriptFailed.exit_code  # (the machine has said why)
-
-
-def _remove_hidden_versions(notes: Path) -> None:
-    for store in list_stores(notes):
-        shutil.rmtree(store, ignore_errors=True)
 
 
 def describe_stop(saved: Path | None, *, needs_resume: bool = True) -> str:

@@ -4,11 +4,16 @@ import os
 import subprocess
 import sys
 from contextlib import ExitStack
+from functools import partial
 from itertools import combinations
+from pathlib import Path
 
 import pytest
+import torch
 
 from stretto.hooks.files.config import SharingConfig
+from stretto.hooks.files.shared_paths import SharedPaths
+from stretto.hooks.files.versions import remove_hidden_folders
 from stretto.joined.machine.local_files import CopyFiles
 
 pytestmark = pytest.mark.slow
@@ -103,11 +108,25 @@ def test_a_file_that_is_being_written_does_not_replace_a_complete_one(run, tmp_p
     assert (tmp_path / "model").read_text() == "new"
 
 
-def test_a_writer_gets_the_name_of_its_file_since_pytorch_saves_that_too(run, tmp_path):
-    write = "lambda name: Path(name).write_text(Path(name).name)"
-    for files in run_in_each_order(run, tmp_path, [f"paths.save({write}, 'old', lambda: None)"]):
-        assert files == {"old": "old"}
-    assert not list(tmp_path.rglob(".stretto-*"))
+@pytest.mark.parametrize("name", ["model.pt", "model.v2.pt", "model", "模型.pt"])
+def test_a_saved_model_has_the_bytes_that_it_has_alone(notes, tmp_path, monkeypatch, name):
+    (folder := tmp_path / "项目").mkdir()
+    monkeypatch.chdir(folder)
+    write = partial(torch.save, torch.ones(2))
+    write(name)
+    alone = (folder / name).read_bytes()
+    (folder / name).unlink()
+    SharedPaths(SharingConfig(folder=notes, copy="0", pid=os.getpid())).save(write, name, lambda: None)
+    assert {path.name: path.read_bytes() for path in folder.iterdir()} == {name: alone}
+
+
+def test_a_save_that_was_killed_is_in_no_listing_and_is_removed_at_the_end(run, notes, tmp_path):
+    write = "lambda name: [Path(name).write_text('ne'), os._exit(1)]"
+    assert run(0, f"paths.save({write}, '{tmp_path}/model.pt', lambda: None)") == ""
+    assert list(tmp_path.iterdir()) and not list(tmp_path.rglob("*.pt"))
+    assert run(1, f"assert not os.listdir('{tmp_path}')") == "."
+    remove_hidden_folders(Path(notes))
+    assert not list(tmp_path.iterdir())
 
 
 def test_a_file_that_is_being_saved_outlives_the_deletion_of_its_folder_by_another_copy(run, tmp_path):

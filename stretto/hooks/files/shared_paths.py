@@ -15,7 +15,7 @@ import shutil
 import stat
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
 from pathlib import Path
@@ -170,12 +170,14 @@ class SharedPaths:
 
     def _list(self, proceed: Function, /, path: Any = None) -> Any:
         found = proceed(path)
-        if not self.is_training or (folder := self._find_result(path or ".", follows_link=True)) is None:
+        if (folder := self._find_result(path or ".", follows_link=True)) is None:
             return found
         entries = {os.fsdecode(getattr(entry, "name", entry)): entry for entry in found}
-        with self._turn():
-            noted = filter(self._notes.may_have, entries)
-            hidden = listings.find_unlisted(self._notes, folder, noted, is_restart=self._config.is_restart)
+        hidden: Collection[str] = ()
+        if self.is_training:
+            with self._turn():
+                noted = filter(self._notes.may_have, entries)
+                hidden = listings.find_unlisted(self._notes, folder, noted, is_restart=self._config.is_restart)
         kept = [x for name, x in entries.items() if name not in hidden and not name.startswith(".stretto-")]
         return kept if isinstance(found, list) else listings.Entries(kept)
 
@@ -276,9 +278,11 @@ class SharedPaths:
         if path is None or not _is_replaceable(path):
             before_showing()
             return write(name)
-        with temporary_folder_beside(path) as folder:
-            unfinished = folder / os.path.basename(os.fsdecode(name))  # (PyTorch writes this name into the file)
-            result = write(str(unfinished))
+        given = Path(os.fsdecode(name))
+        with temporary_folder_beside(path, self._notes.folder) as folder:
+            # PyTorch writes the stem into the file, if the path that it gets is ASCII.
+            unfinished = folder / f"{given.stem}.part"
+            result = write(str(unfinished) if given.is_absolute() else os.path.relpath(unfinished))
             with self._turn(), self._notes.editing(path) as note:
                 keep_mode(path, unfinished)
                 if (place := self._choose_place(note)) == path:

@@ -106,6 +106,12 @@ def list_stores(notes: Path) -> list[Path]:
     return [entry.readlink() for entry in notes.glob("store-*")]
 
 
+def remove_hidden_folders(notes: Path) -> None:
+    """Remove the hidden versions and the unfinished files, once all copies have ended."""
+    for folder in (*list_stores(notes), *(entry.readlink() for entry in notes.glob("unfinished-*"))):
+        shutil.rmtree(folder, ignore_errors=True)
+
+
 @contextmanager
 def temporary_beside(path: Path) -> Iterator[Path]:
     temporary = _name_temporary(path)
@@ -116,12 +122,16 @@ def temporary_beside(path: Path) -> Iterator[Path]:
 
 
 @contextmanager
-def temporary_folder_beside(path: Path) -> Iterator[Path]:
-    (folder := _name_temporary(path)).mkdir()
+def temporary_folder_beside(path: Path, notes: Path) -> Iterator[Path]:
+    """Yield a new folder. If this process is killed, :func:`remove_hidden_folders` finds it by a link in the notes."""
+    folder = _name_temporary(path)
+    (entry := notes / f"unfinished-{folder.name}").symlink_to(folder)
     try:
+        folder.mkdir()
         yield folder
     finally:
         shutil.rmtree(folder, ignore_errors=True)
+        entry.unlink(missing_ok=True)
 
 
 def _name_temporary(path: Path) -> Path:
