@@ -60,7 +60,7 @@ def summarize_model(
     verdict = _VERDICTS["unchecked" if has_false_past and fidelity in ("exact", "rounded") else fidelity]
     if state.use.trainer is not None and state.use.is_undivided:
         verdict = verdict.partition("single-machine")[0] + "the script running alone"
-    elif state.sharing.has_own_loop and verdict == _VERDICTS["exact"]:
+    elif state.sharing.has_own_loop and verdict in (_VERDICTS["exact"], _VERDICTS["rounded"]):
         verdict += ", unless the loop decides by its training metrics"
     if fidelity != "rounded" and state.all_reduce.rounded_steps:
         verdict += ", and gradients were quantized"
