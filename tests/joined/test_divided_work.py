@@ -7,7 +7,7 @@ import generated_scripts
 import pytest
 import torch
 from support import forked
-from test_generated_trainings import CLAIM, SEEDS
+from test_generated_trainings import CLAIM, list_seeds
 from test_generated_trainings import compare as compare
 from test_joined_runs import join as join
 
@@ -95,8 +95,7 @@ def compare_grpo(compare):
     return lambda seed, *options, **changes: compare(*options, **generated_scripts.draw_grpo(seed) | changes)
 
 
-@pytest.mark.sampled(1, among="^6$")  # (it has three machines, evaluates, and loses a script)
-@pytest.mark.parametrize("seed", SEEDS[:6])
+@pytest.mark.parametrize("seed", list_seeds([6], [1, 2, 3, 4, 5], most=6))
 def test_grpo_with_fixed_completions_has_the_weights_of_the_script_alone(compare_grpo, seed):
     both = compare_grpo(seed)
     both.assert_equal()

@@ -8,7 +8,7 @@ import generated_loops
 import pytest
 import torch
 from support import forked, scripted_policy
-from test_generated_trainings import SEEDS
+from test_generated_trainings import list_seeds
 from test_joined_runs import join as join
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
@@ -48,8 +48,7 @@ def check(join, monkeypatch):
     return run
 
 
-@pytest.mark.sampled(2)
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", list_seeds([10, 35], [1, 2, 4, 12, 23, 25, 46, 48]))
 def test_a_loop_prints_and_trains_as_it_does_alone_or_gets_no_claim(check, seed, record_property):
     said = check(seed)
     record_property("outcome", ("slice each batch" in said, "It matches" in said))

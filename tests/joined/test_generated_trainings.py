@@ -19,12 +19,20 @@ from test_joined_runs import join as join
 from stretto.joined.machine.gradients import GradientBuffer
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
-SEEDS = [
-    pytest.param(seed, marks=pytest.mark.generated)
-    for seed in range(*map(int, os.environ.get("STRETTO_TEST_SEEDS", "1:13").split(":")))
-]
 CLAIM = "the model is that of one machine"
 WARNING = "the model will not be that of one machine"
+
+
+def list_seeds(in_ci, proofs, most=None):
+    """Return the cases of a generated test, or at ``most`` so many of those that ``STRETTO_TEST_SEEDS`` names.
+
+    Together, the fixed seeds draw each loop, habit and failure. So choose them anew when a generator changes.
+    """
+    if named := os.environ.get("STRETTO_TEST_SEEDS"):
+        in_ci = range(*map(int, named.split(":")))[:most]
+        proofs = ()
+    cases = [pytest.param(seed, marks=pytest.mark.generated) for seed in in_ci]
+    return cases + [pytest.param(seed, marks=[pytest.mark.generated, pytest.mark.proof]) for seed in proofs]
 
 
 class Comparison:
@@ -79,8 +87,7 @@ def find_excuse(training, said):
     return next((text for text, is_allowed in excuses.items() if is_allowed and text in said), None)
 
 
-@pytest.mark.sampled(2)
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", list_seeds([18, 43], [1, 5, 7, 16, 27, 34, 38]))
 def test_a_training_is_that_of_the_script_alone_or_says_what_differs(compare, seed, record_property):
     both = compare(seed=seed)
     excuse = find_excuse(both.training, both.said)
@@ -91,8 +98,7 @@ def test_a_training_is_that_of_the_script_alone_or_says_what_differs(compare, se
         both.assert_equal()
 
 
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", list_seeds([45], [1, 2, 4, 7, 8, 18, 19, 30, 36, 47]))
 def test_a_training_that_one_machine_takes_over_is_that_of_the_script_alone(compare, seed, monkeypatch):
     scripted_policy.follow(monkeypatch, lambda _: "alone")
     drawn = [generated_scripts.draw_sliced(seed), generated_scripts.draw_accumulating(seed), {"masks": False}][seed % 3]
@@ -101,16 +107,14 @@ def test_a_training_that_one_machine_takes_over_is_that_of_the_script_alone(comp
     both.assert_equal()
 
 
-@pytest.mark.sampled(2)
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", list_seeds([17, 42], [1, 8, 23, 25, 35]))
 def test_a_training_that_begins_apart_and_is_then_shared_is_that_of_the_script_alone(compare, seed, monkeypatch):
     scripted_policy.share_if_possible(monkeypatch)
     both = compare("--divide=auto", chooses=True, seed=seed, masks=False, failure="", epochs=5, last_step=24)
     both.assert_equal()
 
 
-@pytest.mark.sampled(2)
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", list_seeds([17, 42], [4, 6, 7, 21, 25]))
 def test_a_loop_without_accumulation_keeps_its_training_by_default(compare, seed):
     both = compare("--divide=auto", seed=seed, **generated_scripts.draw_sliced(seed))
     assert "slice each batch" in both.said and "may change this run" not in both.said
@@ -123,8 +127,7 @@ def test_a_loop_without_accumulation_keeps_its_training_by_default(compare, seed
         assert CLAIM in both.said
 
 
-@pytest.mark.sampled(2)
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", list_seeds([20, 45], [2, 3, 25, 32, 35]))
 def test_a_loop_that_accumulates_keeps_its_training_by_default_even_if_a_machine_fails(compare, seed):
     both = compare("--divide=auto", seed=seed, **generated_scripts.draw_accumulating(seed))
     both.assert_equal()
@@ -135,8 +138,7 @@ def test_a_script_with_another_loss_scale_unscales_a_short_step_like_the_others(
     compare(loop="plain", precision="scaled", samples=44, twist="other scale").assert_equal()
 
 
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize("seed", SEEDS[:40])
+@pytest.mark.parametrize("seed", list_seeds([5], [1, 6, 7, 14, 16, 25, 27], most=40))
 def test_rounded_gradients_stay_close_to_the_script_alone(compare, seed):
     """With their full learning rates, some of the tiny models amplify any small error tenfold, also when alone."""
     bits, rounding = (4, 0.2) if seed % 2 else (8, 0.02)
@@ -147,8 +149,8 @@ def test_rounded_gradients_stay_close_to_the_script_alone(compare, seed):
         assert f"quantized to {bits} bits in" in both.said
 
 
-@pytest.mark.sampled(2, among="^(4|unequal rates)$")  # (in both, one machine overflows in a local step)
-@pytest.mark.parametrize("seed", [*SEEDS[:40], pytest.param(140549819, id="unequal rates")])
+# With the two seeds of CI, one machine overflows in a local step.
+@pytest.mark.parametrize("seed", list_seeds([4, 140549819], [1, 6, 7, 11, 18, 19, 35], most=40))
 def test_after_local_steps_the_machines_all_reduce_one_model_again(compare, seed, monkeypatch):
     changing_link.fail_and_recover(monkeypatch.setattr, changing_link.CADENCES[seed % len(changing_link.CADENCES)])
     both = compare("--divide=steps", seed=seed, failure="", epochs=6, last_step=30)

@@ -14,7 +14,7 @@ import generated_scripts
 import pytest
 import torch
 from support import scripted_policy
-from test_generated_trainings import CLAIM, SEEDS
+from test_generated_trainings import CLAIM, list_seeds
 from test_generated_trainings import compare as compare
 from test_joined_runs import join as join
 from test_turns import default as default
@@ -61,8 +61,7 @@ def check_weights(both):
     assert float(error) <= tolerance
 
 
-@pytest.mark.sampled(2)
-@pytest.mark.parametrize("seed", SEEDS[::2])
+@pytest.mark.parametrize("seed", list_seeds([11, 37], [3, 7, 21, 23, 25, 27, 35, 39], most=100))
 def test_named_turns_train_each_batch_once_and_save_work(compare, seed):
     rng = random.Random(f"shares {seed}")
     shares = ",".join(rng.choices("112", k=generated_scripts.draw(seed).machines))
@@ -77,9 +76,8 @@ def test_a_scaler_steps_after_the_only_turn_of_a_short_cycle_is_lost(compare):
     check(compare("--divide=turns", **shape, failure="loss", victim=0, failure_at=35))
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.usefixtures("default", "run")
-@pytest.mark.parametrize("seed", SEEDS[1::2])
+@pytest.mark.parametrize("seed", list_seeds([12, 38], [6, 14, 16, 18, 24, 26, 28, 30, 40], most=100))
 def test_fastest_changes_to_turns_and_back_and_trains_each_batch_once(compare, seed, monkeypatch):
     rng = random.Random(f"changes {seed}")
     changes = generated_scripts.draw_turns(seed)

@@ -9,7 +9,7 @@ import deciding_scripts
 import pytest
 import torch
 from support import forked
-from test_generated_trainings import CLAIM, SEEDS
+from test_generated_trainings import CLAIM, list_seeds
 from test_joined_runs import join as join
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
@@ -67,8 +67,7 @@ def assert_trains_as_alone(ended, alone):
         torch.testing.assert_close(joined[name], alone[name], rtol=0, atol=1e-3 if CLAIM in ended.said else 0.3)
 
 
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize("seed", SEEDS[:40])
+@pytest.mark.parametrize("seed", list_seeds([18], [3, 12, 28], most=40))
 def test_a_loop_that_restarts_decides_as_it_does_alone(restart, seed):
     ended = restart(seed=seed)
     assert_has_past(ended)
