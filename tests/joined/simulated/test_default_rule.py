@@ -42,7 +42,7 @@ def list_choices(cluster):
     return [chosen for chosen, _ in groupby(one.candidate for one in decisions if one.seconds)]
 
 
-@pytest.mark.sampled(8)
+@pytest.mark.sampled(7)  # (an even number would never meet both values of the next line)
 @pytest.mark.parametrize("fastest", [False, True])
 @pytest.mark.parametrize("seed", range(40))
 def test_a_steady_run_changes_its_division_at_most_once_and_once_more_with_fastest(seed, fastest):
