@@ -38,10 +38,8 @@ from stretto.simulation.joined.training import (
 from stretto.simulation.process import SimulatedProcess
 from stretto.strategies import local_sgd
 
-_EXPECTED_ERRORS: Final = re.compile(
-    "before it had begun to train|(was|were) lost|weights were read|may have finished|seems to diverge"
-)
-"""Faults may cause these: before the first round, when a sender is lost, after the end, and by NaN."""
+_EXPECTED_ERRORS: Final = re.compile("before it had begun to train|(was|were) lost|weights were read|may have finished")
+"""Any fault may cause these: before the first round, when a sender is lost, and after the end."""
 
 
 class JoinedCluster(SimulatedCluster):
@@ -152,7 +150,7 @@ class JoinedCluster(SimulatedCluster):
         machines = self.machines
         errors = {process: machine.error for process, machine in machines.items() if machine.error is not None}
         for process, error in errors.items():
-            if not (self.faults and _EXPECTED_ERRORS.search(str(error))):
+            if not self._is_expected(str(error)):
                 raise InvariantError(f"{process} has ended with {type(error).__name__}: {error}") from error
         ended = [machine for machine in machines.values() if machine.exit_code is not None]
         harmful = sum(fault.kind not in ("slow", "jam") for fault in self.faults)
@@ -175,6 +173,11 @@ class JoinedCluster(SimulatedCluster):
             self.outcome = self._find_obstacle()
         if not self.outcome:
             raise InvariantError("the run is over, but no machine has said its last lines")
+
+    def _is_expected(self, error: str) -> bool:
+        if "seems to diverge" in error:
+            return any(fault.kind == "nan" for fault in self.faults)
+        return bool(self.faults and _EXPECTED_ERRORS.search(error))
 
     def _find_obstacle(self) -> str:
         members = [m for a, m in self.machines.items() if a.alive and not a.excluded and m.script is not None]

@@ -198,6 +198,12 @@ def test_nan_that_cannot_be_recomputed_stops_the_run():
     assert run(sharing(2, PLAIN), Fault(1.5, "nan", (1,))).outcome == "not finite"
 
 
+def test_no_other_fault_excuses_a_run_that_seems_to_diverge(monkeypatch):
+    monkeypatch.setattr("stretto.joined.protocol.sync.contributions._find_suspects", lambda *_: [1])
+    with pytest.raises(InvariantError, match="seems to diverge"):
+        run(sharing(2, PLAIN), Fault(1.5, "slow", (1,), pieces=2))
+
+
 @pytest.mark.parametrize("machine", [0, 2], ids=["source", "taker"])
 def test_a_script_that_dies_while_optimizer_states_are_copied_does_no_harm(monkeypatch, machine):
     list_optimizer_state, struck = ToyScript.list_optimizer_state, []
