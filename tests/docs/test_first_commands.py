@@ -199,7 +199,7 @@ def test_the_first_error_is_shown_with_its_host(hosts):
     failure = 'if os.uname().nodename == "b":\n            raise torch.OutOfMemoryError("no room")\n        '
     script.write_text(script.read_text().replace("optimizer.step()", failure + "optimizer.step()"))
     code, said = type_in(hosts, QUICK_START[0])
-    assert code == 1 and "OutOfMemoryError: no room" in said and "on b, the run ended" in said
+    assert code == 1 and "OutOfMemoryError: no room" in said and "machine 1 (b) ended with exit code 1" in said
     assert "b 1| torch.OutOfMemoryError: no room" in type_in(hosts, "stretto logs")[1]
 
 

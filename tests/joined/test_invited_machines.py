@@ -112,4 +112,4 @@ def test_a_machine_that_waits_for_an_interrupted_run_follows_its_invitation_to_a
     _, said = join(invitation, until="returns to")
     join(invitation, "--machine=0", until="the first machine")
     wait_until(lambda: sum(bool(one.read_note("pid")) for one in folders() if run.name not in str(one.path)) == 2)
-    assert f"this one leaves {run.name}" in said.read_text()
+    assert "this one leaves its earlier start" in said.read_text()

@@ -9,6 +9,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 SCRIPT = (ROOT / "examples/tutorial/plain.py").read_text().replace("default=10", "default=1")
+SCRIPT = SCRIPT.replace("default=0,", "default=0.5,")  # (without --sleep, one machine is faster, and trains alone)
 
 
 def find(text):

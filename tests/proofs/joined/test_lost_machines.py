@@ -111,8 +111,9 @@ def test_a_trainer_survives_the_replacement_of_each_host_and_a_power_cut(tmp_pat
 
 
 def sharing(hosts, samples):
+    """Without ``--divide``, each host would compute the first steps in full, and the notes would count repeats."""
     script = (sys.executable, SCRIPT.name, str(samples), "0.05", "8")
-    return ("join", f"--hosts={hosts}", "--folder=~/work", "--copy", "--output=out"), ("--", *script)
+    return ("join", f"--hosts={hosts}", "--folder=~/work", "--copy", "--output=out", "--divide=steps"), ("--", *script)
 
 
 def check_shared_result(lab, folder, samples, names, tolerance):
