@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import faulthandler
 import gc
-import hashlib
 import os
 import select
 import signal
@@ -42,6 +41,7 @@ from stretto.core import Link, Network
 from stretto.core.event_log import read_events
 from stretto.errors import PeerLost
 from stretto.membership import Coordinator
+from support import openssl
 
 SECRET = "a secret of the tests"
 DEADLINE = 100.0
@@ -285,9 +285,7 @@ def warm_up() -> None:
     torch.set_num_threads(1)
     torch.optim.SGD([torch.zeros(1, requires_grad=True)], 0.1).step()
     "localhost".encode("idna")
-    # OpenSSL takes a write lock at the first use of each digest. A fork may inherit a read lock that is never released.
-    for name in hashlib.algorithms_guaranteed:
-        hashlib.new(name)
+    openssl.load_algorithms()
 
 
 def _fork(rank: int, env: Mapping[str, str], function: Callable[..., Any], args: Sequence[Any]) -> _Child:
