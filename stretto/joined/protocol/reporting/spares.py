@@ -39,7 +39,7 @@ def advise_sharing(data: DataState, config: RunConfig, decision: DivisionDecisio
     if not (data.recipe.turn_obstacle or config.keeps_training):
         if data.turn_harm:
             return f"The machines take no turns, since {data.turn_harm}"
-        return "The machines take turns later, if that pays and the gradients are noisy enough"
+        return "The machines take turns only if that pays and the gradients are noisy enough"
     if 0 < decision.otherwise < decision.seconds or (data.has_batch_norm and not data.pass_seconds):
         return "--divide steps uses all machines"
     advice = "Sharing would need more samples in a step, or a faster network"
