@@ -3,7 +3,7 @@
     python -m benchmarks.peers.compare --peers PYTHON      needs root
 
 That Python has PyTorch and torchft. torchft 0.2.0 also needs an older opentelemetry-sdk, such as 1.39.
-The program takes about ten minutes.
+The program takes about twelve minutes.
 """
 
 from __future__ import annotations
