@@ -148,7 +148,8 @@ class Observer:
         state = self._by_machine[name][-1].state
         if not (self.training.saves_every and state.sharing.turns_since):
             return 0.0
-        shares = self._shares.get((state.round, row), {}).values()
+        senders = self._shares.get((state.round, row), {})  # (a resumed run repeats the numbers of some rounds)
+        shares = [senders[other] for other in self.last_met[name] & senders.keys()]
         return sum(share for share, has_step in shares if not has_step) / (sum(share for share, _ in shares) or 1)
 
     def after_exact_exchange(self, name: str, before: NDArray[np.float32], after: NDArray[np.float32]) -> None:
