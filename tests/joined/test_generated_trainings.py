@@ -79,7 +79,7 @@ def find_excuse(training, said):
     can_recompute = training.loop == "trainer" and not training.is_sliced
     counts_tokens = training.model == "causal" or training.accumulate == 1
     excuses = {
-        "No other machine can recompute": training.failure == "nan" and not can_recompute,
+        "the run seems to diverge": training.failure == "nan" and not can_recompute,
         WARNING: training.failure and not can_recompute,
         "were far out of line": training.failure == "nan" and training.precision == "scaled",
         "a mean over a varying number of items": training.is_sliced and training.masks and not counts_tokens,
