@@ -17,7 +17,7 @@ from stretto.hooks.step.orders import RunOrders
 from stretto.hooks.step.work import StepWork
 from stretto.joined.protocol.divisions import StepTally
 from stretto.joined.protocol.state_transfer import StateTransfer
-from stretto.simulation import Fault, InvariantError
+from stretto.simulation import Fault, InvariantError, search
 from stretto.simulation.joined.script import ToyScript
 from stretto.simulation.joined.shared_samples import ONE_MACHINE, ROUNDED, count_samples
 from stretto.simulation.joined.step_loop import StepLoop
@@ -247,6 +247,13 @@ def test_after_a_power_cut_the_all_reduce_goes_on_with_the_saved_optimizer_state
     monkeypatch.setattr("stretto.simulation.joined.disk.ToyDisk._is_due", lambda _, state: state.round > 0)
     text = said(run(sharing(2, steps=15), Fault(6.5, "blackout", (0,)), epochs=2, saves_every=saves_every))
     assert "from its saved state, after step 15" in text and ONE_MACHINE in text
+
+
+def test_a_resumed_run_keeps_the_slices_that_its_new_scripts_have_read_ahead():
+    """The saved run had given all of those steps to one machine."""
+    faults = Fault(1.116, "power", (0,)), Fault(1.859, "restart", (0,)), Fault(9.135, "blackout", (1,))
+    text = said(search.run_one(662, search.SHARED_STEPS, 2, faults))
+    assert "from its saved state, after step 2" in text and ONE_MACHINE in text
 
 
 def test_the_longest_history_leads_and_a_restarted_script_gets_it():
