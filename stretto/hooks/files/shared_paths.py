@@ -280,7 +280,7 @@ class SharedPaths:
             return write(name)
         given = Path(os.fsdecode(name))
         with temporary_folder_beside(path, self._notes.folder) as folder:
-            # PyTorch writes the stem into the file, if the path that it gets is ASCII.
+            # PyTorch names the archive after the file, unless its path is not ASCII. Keep both as they are alone.
             unfinished = folder / f"{given.stem}.part"
             result = write(str(unfinished) if given.is_absolute() else os.path.relpath(unfinished))
             with self._turn(), self._notes.editing(path) as note:
@@ -288,7 +288,7 @@ class SharedPaths:
                 if (place := self._choose_place(note)) == path:
                     before_showing()
                 shutil.move(unfinished, place)
-                folder.rmdir()  # (now, since no other copy walks through its parent)
+                folder.rmdir()  # (under the lock, so that it cannot vanish while another copy lists it)
         return result
 
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
