@@ -52,7 +52,7 @@ class DiskTensors:
                         "and uses its memory instead; make room there, or set XDG_STATE_HOME to another disk"
                     )
                 self._has_warned = True
-        return torch.empty(nbytes, dtype=torch.uint8)
+        return torch.zeros(nbytes, dtype=torch.uint8)  # (like a new file)
 
 
 def _map_new_file(folder: Path, nbytes: int) -> Tensor:

@@ -60,8 +60,15 @@ class Observer:
         self.has_dropped_run = True
 
     def on_discarded_training(self) -> None:
-        """The machines start again, with divided epochs or without slices. Their earlier steps must not count."""
-        self.commands = [x for x in self.commands if x.disabled_shortcuts or not x.controller.division.is_in_lockstep]
+        """The machines start again, with divided epochs or without slices. Their earlier steps must not count.
+
+        A command that still runs may be in another part of a split run.
+        """
+        self.commands = [
+            x
+            for x in self.commands
+            if x.exit_code is None or x.disabled_shortcuts or not x.controller.division.is_in_lockstep
+        ]
 
     def before_gather(self, snapshot: Snapshot) -> int:
         """Return the number of this snapshot."""
