@@ -202,7 +202,10 @@ class Slices:
         order.wholes[len(order.slices)] = batch
         order.wholes.pop(len(order.slices) - _UNDER_WAY, None)
         cut = self._controller.division.cut
-        if cut is None or not (source.trains and may_cut and self._shortcuts.begin(SLICING)):
+        is_cut = cut is not None and source.trains and may_cut and self._shortcuts.begin(SLICING)
+        if ahead <= self.read_ahead + 1:  # (a pass that evaluates has no steps)
+            self._controller.orders.note_batch(step, is_cut=is_cut)
+        if cut is None or not is_cut:
             order.slices.append(None)
             order.sizes.append(len(batch))
             return batch

@@ -58,6 +58,7 @@ class Cause(Message, Enum):
     CLIPS_EARLY = auto()
     UNCOUNTED_TOKENS = auto()
     INEXACT_SLICES = auto()
+    OUTDATED_SLICES = auto()
     SLICED_BATCH_NORM = auto()
     UNEQUAL_CHOICES = auto()
     UNEQUAL_ENDS = auto()

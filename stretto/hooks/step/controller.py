@@ -26,6 +26,7 @@ from contextlib import contextmanager
 from ..messages.gradients import Proceed
 from ..messages.rounds import Resume
 from ..settings import Settings
+from ..shared.reasons import Cause, because
 from .all_reduce import AllReduceSchedule
 from .counter import StepCounter
 from .divisions import RankDivision
@@ -58,7 +59,7 @@ class StepController:
         self._is_sync_inside_step = False
         self.training = ScriptTraining(settings)
         self.counter = StepCounter()
-        self.orders = RunOrders(settings.fractions, self.training, self.counter)
+        self.orders = RunOrders(settings, self.training, self.counter)
         self.syncs = SyncSchedule(settings, self._phases, self.training, self.counter, self.orders)
         self.all_reduce = AllReduceSchedule(settings, self._phases, self.training, self.orders, self.syncs)
         self._clear_work()
@@ -118,6 +119,8 @@ class StepController:
     def contribute(self, *, can_recompute: bool = False) -> Contribution:
         """Describe the gradients for the all-reduce. ``can_recompute``: whether the script has all micro-batches."""
         self._phases.advance(PhaseEvent.CONTRIBUTE)
+        if self.orders.has_outdated_slices:
+            self.training.note_deviation(because(Cause.OUTDATED_SLICES, self.counter.current_step))
         return self.work.describe(can_recompute=can_recompute)
 
     def on_reduced(self, offered: Contribution, answer: Proceed) -> float:

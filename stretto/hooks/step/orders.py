@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from ..messages.rounds import Resume
+from ..settings import Settings
 from ..shared.assignments import Assignment, StepAssignment, assignment_at
 from ..shared.cycles import Turn
 from .counter import StepCounter
@@ -25,13 +26,17 @@ class RunOrders:
         turn: that of the step in progress, if it is in a cycle of turns.
     """
 
-    def __init__(self, first_fractions: tuple[float, ...], training: ScriptTraining, counter: StepCounter) -> None:
+    def __init__(self, settings: Settings, training: ScriptTraining, counter: StepCounter) -> None:
         self._training = training
         self._counter = counter
-        self._shared: tuple[Assignment, ...] = (Assignment(0, first_fractions),)
+        self._shared: tuple[Assignment, ...] = (Assignment(0, settings.fractions),)
         self._alone = (Assignment.to_one(training.machine, training.machines),)
         self.latest = Resume(steps=1)
         self.turn: Turn | None = None
+        self._lacks_assignments = settings.briefing.has_begun
+        self._whole_steps = 0  # How far its loader has read ahead without them.
+        self._whole_until = 0
+        self._cut_by: dict[int, tuple[float, ...]] = {}  # By step, the fractions by which its batches were cut.
 
     @property
     def _assignments(self) -> tuple[Assignment, ...]:
@@ -39,6 +44,10 @@ class RunOrders:
 
     def follow(self, orders: Resume) -> None:
         self.latest = orders
+        if self._lacks_assignments:
+            self._lacks_assignments = False
+            self._whole_until = orders.global_step + self._whole_steps
+        self._cut_by = {step: fractions for step, fractions in self._cut_by.items() if step > orders.global_step}
         self._shared = orders.assignments or self._shared
         self._training.set_alone(orders.is_alone, is_undivided=orders.is_undivided)
         if orders.turns_since is not None:
@@ -82,12 +91,33 @@ class RunOrders:
         return self._division_at(step).assign(assignment, training.machine, step, count, training.recipe.micro_batches)
 
     def keeps_whole(self, step: int) -> bool:
-        """Return whether the batches of this step are not to be sliced."""
+        """Return whether the batches of this step are not to be sliced.
+
+        A script that starts in a run that has begun does not know its assignments yet. A whole batch fits any of them.
+        """
+        if self._lacks_assignments or step <= self._whole_until:
+            return True
         if self.fast_forwards(step):
             return self._training.is_undivided
         training = self._training
         assignment = assignment_at(self._assignments, step)
         return training.is_alone or assignment.is_whole or bool(assignment.turns) or training.division.has_whole_steps
+
+    def note_batch(self, step: int, *, is_cut: bool) -> None:
+        """Call it when a loader reads a batch of this step."""
+        if is_cut:
+            self._cut_by.setdefault(step, self._find_fractions(step))
+        elif self._lacks_assignments:
+            self._whole_steps = max(self._whole_steps, step - self._counter.current_step)
+
+    @property
+    def has_outdated_slices(self) -> bool:
+        """Whether the step in progress was assigned anew after a loader had cut its batches."""
+        step = self._counter.current_step
+        return step in self._cut_by and self._cut_by[step] != self._find_fractions(step)
+
+    def _find_fractions(self, step: int) -> tuple[float, ...]:
+        return () if self.fast_forwards(step) else assignment_at(self._assignments, step).fractions
 
     @property
     def usual_fraction(self) -> float:

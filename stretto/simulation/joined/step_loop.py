@@ -106,6 +106,7 @@ class StepLoop:
             if later not in self._loaded:
                 is_whole = self._has_first_batches or self._controller.orders.keeps_whole(later)
                 self._loaded[later] = None if is_whole else self._find_assignment(later)
+                self._controller.orders.note_batch(later, is_cut=self._is_sliced and not is_whole)
 
     @property
     def _has_first_batches(self) -> bool:
@@ -234,7 +235,8 @@ class StepLoop:
             if controller.orders.has_whole_steps:
                 turn = controller.orders.turn
                 offer = replace(offer, is_whole=turn is None, steps=1 if turn is None else turn.length)
-            yield from self._offer(replace(offer, can_go_alone=self._has_first_batches))
+            offer = replace(offer, can_go_alone=self._has_first_batches, deviation=controller.training.deviation)
+            yield from self._offer(offer)
             factor = controller.on_reduced(offered, command.answer)
             if not (indices := command.answer.recompute):
                 break

@@ -249,11 +249,29 @@ def test_after_a_power_cut_the_all_reduce_goes_on_with_the_saved_optimizer_state
     assert "from its saved state, after step 15" in text and ONE_MACHINE in text
 
 
-def test_a_resumed_run_keeps_the_slices_that_its_new_scripts_have_read_ahead():
+def test_the_batches_that_a_resumed_script_has_read_ahead_fit_any_saved_assignment():
     """The saved run had given all of those steps to one machine."""
     faults = Fault(1.116, "power", (0,)), Fault(1.859, "restart", (0,)), Fault(9.135, "blackout", (1,))
     text = said(search.run_one(662, search.SHARED_STEPS, 2, faults))
     assert "from its saved state, after step 2" in text and ONE_MACHINE in text
+
+
+def slice_on_unequal_machines(machines):
+    recipe = Recipe(framework="Trainer", batch_size=12, slices=12, counts_steps=True)
+    training = sharing(machines, ToySteps(recipe=recipe, read_ahead=4))
+    return replace(training, step_seconds=tuple(0.25 * machines * (1 + 2 * number) for number in range(machines)))
+
+
+def test_a_loader_that_reads_ahead_loses_no_sample_in_a_resume_on_fewer_machines(monkeypatch):
+    monkeypatch.setattr("stretto.simulation.joined.disk.ToyDisk._is_due", lambda _, state: state.round > 0)
+    cluster = run(slice_on_unequal_machines(3), Fault(5, "blackout", (0,)), saves_every=4, resumes_with=2)
+    assert "from its saved state" in said(cluster) and ONE_MACHINE in said(cluster) and not missed_steps(cluster)
+
+
+def test_a_run_makes_no_claim_if_it_assigns_steps_whose_slices_are_already_cut(monkeypatch):
+    monkeypatch.setattr("stretto.joined.protocol.divisions.assigning._count_read_ahead", lambda report: 0)
+    with pytest.raises(InvariantError, match=r"nothing has failed, but the machines .*a loader had read ahead"):
+        run(slice_on_unequal_machines(2))
 
 
 def test_the_longest_history_leads_and_a_restarted_script_gets_it():

@@ -103,24 +103,10 @@ class Assigner:
         are_whole = has_turns and all(assignment.turns or assignment.is_whole for assignment in coming)
         stays_whole = are_whole and (bool(wanted.turns) or len(wanted.workers) == 1)
         cutting = [one for one in self.ready if not (stays_whole and one.machine in self.active)]
+        if self.state.round:  # Then a new script has read only whole batches.
+            cutting = [one for one in cutting if not one.report.is_first]
         least = LEAD if self.state.round and (has_turns or wanted.turns) else 0
         return max([least, *(_count_read_ahead(one.report) for one in cutting)])
-
-
-def keep_loaded_slices(state: RunState, participants: Sequence[Participant], first: tuple[float, ...]) -> Sharing:
-    """Keep the ``first`` fractions for the batches that new scripts have cut before they knew the run's assignments."""
-    sharing = state.sharing
-    new = [one for one in participants if one.report.is_first and one.report.data.division == SLICES]
-    if not new or state.use.trainer is not None or any(assignment.turns for assignment in sharing.assignments):
-        return sharing
-    start = max(state.global_step, *(one.global_step for one in new)) + 1
-    end = max(one.global_step + _count_read_ahead(one.report) for one in new) + 1
-    if end <= start:
-        return sharing
-    by_start = {one.start: one for one in sharing.assignments if not start <= one.start <= end}
-    by_start[start] = Assignment(start, first)
-    by_start[end] = dataclasses.replace(assignment_at(sharing.assignments, end), start=end)
-    return replace(sharing, assignments=tuple(by_start[step] for step in sorted(by_start)))
 
 
 def _count_read_ahead(report: Report) -> int:

@@ -25,7 +25,7 @@ from stretto.hooks.shared.shortcuts import TURN_TAKING
 from stretto.joined.protocol import data_checks, events, rates
 from stretto.joined.protocol.attendance import can_catch_up, find_done, find_final, is_active
 from stretto.joined.protocol.divisions import broken_cycles, descriptions, step_tally, step_times
-from stretto.joined.protocol.divisions.assigning import Assigner, keep_loaded_slices
+from stretto.joined.protocol.divisions.assigning import Assigner
 from stretto.joined.protocol.divisions.balancing import find_workloads
 from stretto.joined.protocol.divisions.deciding import RoundDecider
 from stretto.joined.protocol.divisions.interface import Extent, Pace, Workload
@@ -140,8 +140,7 @@ class SharedSteps:
             return RoundDecider(self._config, statuses, active).review(state)
         if _is_finished(statuses, state, state.global_step):
             return state
-        sharing = keep_loaded_slices(state, participants, self._config.first_fractions)
-        return self._continue_turns(apply(state, events.SharingUpdated(sharing)))
+        return self._continue_turns(state)
 
     def _continue_turns(self, state: RunState) -> RunState:
         """All scripts are new. A saved run knows only by its assignments that it takes turns."""

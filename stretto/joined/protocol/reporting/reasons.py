@@ -63,6 +63,7 @@ _SENTENCES: Final = {
     Cause.CLIPS_EARLY: "the script clips or edits its gradients while accelerator.sync_gradients is false",
     Cause.UNCOUNTED_TOKENS: "this Trainer does not tell the tokens of a slice, so slices count by their samples",
     Cause.INEXACT_SLICES: "slices may change this run, because {}",
+    Cause.OUTDATED_SLICES: "a loader had read ahead, and cut its slice of step {:,} before the machines' parts changed",
     Cause.SLICED_BATCH_NORM: "batch norm takes its statistics from each machine's slice, as under DDP",
     Cause.UNEQUAL_CHOICES: (
         "the scripts chose different {} in step {:,}. Each has only the samples and the losses of its own slices, so "
