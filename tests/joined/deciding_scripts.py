@@ -110,6 +110,7 @@ class Fate:
         self._together = 0
         self._ahead = 0
         self._deaths = 0
+        self._other_step = 0
         self._file = os.open(f"step-{MACHINE}", os.O_WRONLY | os.O_CREAT)
 
     def _read(self, machine):
@@ -121,7 +122,11 @@ class Fate:
         os.pwrite(self._file, b"%8d" % step, 0)
         if MACHINE == "alone":
             return
-        lead = step - self._read(1 - int(MACHINE))
+        other_step = self._read(1 - int(MACHINE))
+        if other_step != self._other_step:
+            self._ahead = 0
+        self._other_step = other_step
+        lead = step - other_step
         deaths = len(list(Path().glob("died-*")))
         is_together = deaths == self._deaths and (abs(lead) < 2 or T.twist == "epochs")
         self._together = self._together + 1 if is_together else 0
@@ -131,7 +136,7 @@ class Fate:
             Path(f"died-{deaths}").touch()
             os._exit(1)
         self._ahead = self._ahead + 1 if lead > 2 and deaths else 0
-        if self._ahead:  # (the pauses grow, so that the other script comes back in time on a busy machine too)
+        if self._ahead:  # (the pauses grow while the other script stands still, as it may on a busy machine)
             time.sleep(min(2.0, 0.05 * 1.04**self._ahead))
 
 
