@@ -97,6 +97,10 @@ class Slices:
         """The most steps by which a loader has been ahead of the script."""
         if not self.are_cut:
             return 0
+        return max(self._steps_ahead, self._controller.orders.steps_cut_ahead)
+
+    @property
+    def _steps_ahead(self) -> int:
         return -(-self._batches_ahead // self._batches_per_step) * self._progress.steps_per_batch
 
     @property
@@ -203,7 +207,7 @@ class Slices:
         order.wholes.pop(len(order.slices) - _UNDER_WAY, None)
         cut = self._controller.division.cut
         is_cut = cut is not None and source.trains and may_cut and self._shortcuts.begin(SLICING)
-        if ahead <= self.read_ahead + 1:  # (a pass that evaluates has no steps)
+        if ahead <= self._steps_ahead + 1:  # (a pass that evaluates has no steps)
             self._controller.orders.note_batch(step, is_cut=is_cut)
         if cut is None or not is_cut:
             order.slices.append(None)

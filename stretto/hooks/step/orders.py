@@ -7,6 +7,7 @@ epochs it never does: it trains at once, and ``data/bookmark.py`` leaves out the
 
 from __future__ import annotations
 
+import os
 from dataclasses import replace
 
 from ..messages.rounds import Resume
@@ -33,8 +34,9 @@ class RunOrders:
         self._alone = (Assignment.to_one(training.machine, training.machines),)
         self.latest = Resume(steps=1)
         self.turn: Turn | None = None
-        self._lacks_assignments = settings.briefing.has_begun
-        self._whole_steps = 0  # How far its loader has read ahead without them.
+        self._is_restarted = settings.briefing.has_begun or os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
+        self._has_orders = False
+        self._first_read_ahead = 0  # Before them, when the script may not know the number of its step either.
         self._whole_until = 0
         self._cut_by: dict[int, tuple[float, ...]] = {}  # By step, the fractions by which its batches were cut.
 
@@ -43,15 +45,23 @@ class RunOrders:
         return self._alone if self._training.is_alone else self._shared
 
     def follow(self, orders: Resume) -> None:
+        if not self._has_orders:
+            self._number_first_batches(orders.global_step)
+        self._has_orders = True
         self.latest = orders
-        if self._lacks_assignments:
-            self._lacks_assignments = False
-            self._whole_until = orders.global_step + self._whole_steps
         self._cut_by = {step: fractions for step, fractions in self._cut_by.items() if step > orders.global_step}
         self._shared = orders.assignments or self._shared
         self._training.set_alone(orders.is_alone, is_undivided=orders.is_undivided)
         if orders.turns_since is not None:
             self._training.note_turns()
+
+    def _number_first_batches(self, global_step: int) -> None:
+        """Note for which steps the loader has read ahead before the first orders."""
+        last = global_step + self._first_read_ahead
+        if self._is_restarted:
+            self._whole_until = last
+        else:
+            self._cut_by = dict.fromkeys(range(global_step + 1, last + 1), self._shared[0].fractions)
 
     def use_own_rates(self) -> None:
         """Drop the fixed learning rates of the last round, once the script's scheduler agrees with the others'."""
@@ -95,7 +105,7 @@ class RunOrders:
 
         A script that starts in a run that has begun does not know its assignments yet. A whole batch fits any of them.
         """
-        if self._lacks_assignments or step <= self._whole_until:
+        if step <= self._whole_until or (self._is_restarted and not self._has_orders):
             return True
         if self.fast_forwards(step):
             return self._training.is_undivided
@@ -105,10 +115,16 @@ class RunOrders:
 
     def note_batch(self, step: int, *, is_cut: bool) -> None:
         """Call it when a loader reads a batch of this step."""
-        if is_cut:
-            self._cut_by.setdefault(step, self._find_fractions(step))
-        elif self._lacks_assignments:
-            self._whole_steps = max(self._whole_steps, step - self._counter.current_step)
+        if self._has_orders:
+            if is_cut:
+                self._cut_by.setdefault(step, self._find_fractions(step))
+        elif is_cut or self._is_restarted:
+            self._first_read_ahead = max(self._first_read_ahead, step - self._counter.current_step)
+
+    @property
+    def steps_cut_ahead(self) -> int:
+        """The coming steps of which a loader has cut batches. Even one without workers may have, before a save."""
+        return max(0, max(self._cut_by, default=0) - self._counter.global_step)
 
     @property
     def has_outdated_slices(self) -> bool:

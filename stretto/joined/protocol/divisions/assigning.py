@@ -103,7 +103,7 @@ class Assigner:
         are_whole = has_turns and all(assignment.turns or assignment.is_whole for assignment in coming)
         stays_whole = are_whole and (bool(wanted.turns) or len(wanted.workers) == 1)
         cutting = [one for one in self.ready if not (stays_whole and one.machine in self.active)]
-        if self.state.round:  # Then a new script has read only whole batches.
+        if self.state.round and not self.active:  # Then a new script has read only whole batches.
             cutting = [one for one in cutting if not one.report.is_first]
         least = LEAD if self.state.round and (has_turns or wanted.turns) else 0
         return max([least, *(_count_read_ahead(one.report) for one in cutting)])
