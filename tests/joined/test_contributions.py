@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from stretto.hooks.messages.gradients import Gradients, ScalerState
-from stretto.joined.protocol.events import apply
+from stretto.joined.protocol.events import note_suspects
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.sync.contributions import find_work, is_each_once, judge
 
@@ -26,7 +26,7 @@ def verdicts(norm_of, steps, **details):
         for machine, order in find_work(offers, state.all_reduce).items():
             offers[machine] = offer(0, 1, step=step, checks=order.checks, norm=norm_of(machine, step), **details)
         yield (verdict := judge(offers, state.all_reduce))
-        state = apply(state, verdict.event)
+        state = note_suspects(state, verdict.suspects, verdict.usual_norm)
 
 
 @pytest.mark.parametrize("can_recompute", [True, False])
@@ -54,7 +54,7 @@ def test_a_machine_that_is_always_wrong_is_faulty_however_the_steps_advance(plac
     for number in range(8):
         offers = {machine: offer(machine, norm=norm, **place(number)) for machine, norm in enumerate([1.0, math.nan])}
         verdict = judge(offers, state.all_reduce)
-        state = apply(state, verdict.event)
+        state = note_suspects(state, verdict.suspects, verdict.usual_norm)
     assert verdict.faulty == [1]
 
 

@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from typing import Final
 
 from stretto.joined.protocol import events
-from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Status
 
@@ -32,7 +31,7 @@ def measure(state: RunState, statuses: Sequence[Status]) -> RunState:
     if (count := len(units)) < 2:
         return state
     cosine = (sum(sum(column) ** 2 for column in zip(*units, strict=True)) - count) / (count * (count - 1))
-    return apply(state, events.UpdatesCompared(cosine))
+    return events.update(state, agreement=round(cosine, 3))
 
 
 def has_too_many_machines(state: RunState, config: RunConfig) -> bool:

@@ -7,7 +7,6 @@ from typing import Final
 
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined.protocol import events
-from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.ledger import origin_of
 from stretto.joined.protocol.replicas import ReplicaEvent, ReplicaState
 from stretto.joined.protocol.run_state import RunConfig, RunState
@@ -35,12 +34,12 @@ def observe(statuses: Sequence[Status], state: RunState) -> RunState:
             seen[status.machine] = ReplicaEvent.RESTARTED
         elif status.state in _DONE:
             seen[status.machine] = ReplicaEvent.EXITED
-    return apply(state, events.ReplicasChanged(seen))
+    return events.change_replicas(state, seen)
 
 
 def time_out(state: RunState, stalled: Sequence[Status]) -> RunState:
     timed_out = {status.machine: ReplicaEvent.TIMED_OUT for status in stalled if status.machine is not None}
-    return apply(state, events.ReplicasChanged(timed_out))
+    return events.change_replicas(state, timed_out)
 
 
 def _was_in_round(status: Status) -> bool:
@@ -130,11 +129,11 @@ def check_leader(statuses: Sequence[Status], state: RunState, config: RunConfig)
     """
     leader = next((status for status in statuses if status.machine == state.leader), None)
     if state.leader is None or leader is None or leader.state in ("starting", "failed"):
-        return apply(state, events.LeaderChanged(None))
+        return events.update(state, leader=None)
     if leader.has_false_past and (successor := _find_successor(leader, statuses, state)) is not None:
-        return apply(state, events.LeaderChanged(successor))
+        return events.update(state, leader=successor)
     has_less_data = config.options.data == "own" and bool(find_overrunning(statuses, state))
-    return apply(state, events.LeaderChanged(None)) if has_less_data else state
+    return events.update(state, leader=None) if has_less_data else state
 
 
 def _find_successor(leader: Status, statuses: Sequence[Status], state: RunState) -> int | None:
@@ -182,12 +181,12 @@ def compare_ends(statuses: Sequence[Status], state: RunState) -> RunState:
     if not has_claim or (final := find_final(statuses, state)) is None:
         return state
     if final.has_false_past:
-        return apply(state, events.DeviationFound(because(Cause.LACKS_STATE, "all of its history"), is_grave=True))
+        return events.deviate(state, because(Cause.LACKS_STATE, "all of its history"), is_grave=True)
     others = [status for status in statuses if not state.of(status.machine).is_behind]
     has_earlier = any(s.state == "finished" and s.global_step < final.global_step for s in others)
     if not (has_earlier or any(s.state != "failed" and s.global_step > final.global_step for s in others)):
         return state
-    return apply(state, events.DeviationFound(because(Cause.UNEQUAL_ENDS), is_grave=True))
+    return events.deviate(state, because(Cause.UNEQUAL_ENDS), is_grave=True)
 
 
 def has_ended_early(status: Status, state: RunState) -> bool:

@@ -132,7 +132,7 @@ def remember_datasets(state: RunState, participants: Sequence[Participant]) -> R
                 known.append(probe)
     del known[1:-_KEPT_DATASETS]
     are_several = any(one.report.data.has_several_datasets for one in participants)
-    return events.apply(state, events.DatasetsSeen(tuple(known), are_several))
+    return events.note_datasets(state, tuple(known), are_several=are_several)
 
 
 def find_other_data(state: RunState, one: Participant) -> str | None:

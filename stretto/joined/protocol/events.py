@@ -1,4 +1,4 @@
-"""All that can happen to the :class:`RunState`, and the one function that changes it.
+"""All that can happen to the :class:`RunState`. Each function returns the state after one event.
 
 Every machine applies the same events in the same order, because it derives them from the same gathered statuses.
 """
@@ -6,7 +6,7 @@ Every machine applies the same events in the same order, because it derives them
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import NamedTuple, TypeAlias
+from typing import TypedDict, Unpack
 
 from msgspec.structs import replace
 
@@ -23,340 +23,62 @@ from stretto.joined.protocol.replicas import ReplicaEvent, ReplicaProgress
 from stretto.joined.protocol.run_state import MIN_INTERVAL, Cadence, RunState
 from stretto.joined.protocol.sharing import AllReduceState, ProbedLink, Sharing, Suspicion
 
-# The replicas
 
+class _PlainFields(TypedDict, total=False):
+    """The fields whose new values change nothing else. All others have events of their own."""
 
-class ReplicasChanged(NamedTuple):
-    """Each of these replicas makes a transition."""
-
-    events: Mapping[int, ReplicaEvent]
-
-
-class ProgressMeasured(NamedTuple):
-    """These replicas have new lags, paces or counts. Their states stay."""
-
-    replicas: Mapping[int, ReplicaProgress]
-
-
-class LeaderChanged(NamedTuple):
     leader: int | None
-
-
-class Decided(NamedTuple):
-    decision: Decision
-
-
-class ValueKept(NamedTuple):
-    topic: str
-    value: str
-
-
-class OptimizerStateRestored(NamedTuple):
-    """The scripts of this coming round have got the saved optimizer state. 0 if they have not."""
-
-    round: int
-
-
-class CommandsRestarted(NamedTuple):
-    """All commands start again, and the next round is a first one. They repeat what the leader has decided."""
-
-
-class DiscardLimitSet(NamedTuple):
-    step: int
-
-
-class TrainingDiscarded(NamedTuple):
-    """All commands start again, and nothing of their first steps counts."""
-
-
-class TrainingLeft(NamedTuple):
-    """The machine that trains alone begins a training with other weights, or begins its training again."""
-
-
-class UseUpdated(NamedTuple):
+    factor: float
+    agreement: float
+    cadence: Cadence
+    delay: float
+    usual_norm: float
+    data: Ledger
+    inputs: Comparison
+    last_step: int | None
+    restored_round: int
+    discard_limit: int
+    sharing: Sharing
     use: MachineUse
 
 
-class TrainerChosen(NamedTuple):
-    """No script runs. That of this machine is going to train alone."""
+def update(state: RunState, **values: Unpack[_PlainFields]) -> RunState:
+    """These values have been measured or chosen."""
+    return replace(state, **values)
 
-    machine: int
 
+def _update_all_reduce(state: RunState, **values: object) -> RunState:
+    return replace(state, all_reduce=replace(state.all_reduce, **values))
 
-# The rounds
 
+# The replicas
 
-class DelayMeasured(NamedTuple):
-    seconds: float
 
+def change_replicas(state: RunState, events: Mapping[int, ReplicaEvent]) -> RunState:
+    """Each of these replicas makes a transition."""
+    changed = {machine: state.of(machine).after(one) for machine, one in events.items()}
+    return replace(state, replicas=state.replicas | changed)
 
-class FullRoundCalled(NamedTuple):
-    """A full round is needed, but not all scripts wait yet."""
 
-    calls: int
+def note_progress(state: RunState, replicas: Mapping[int, ReplicaProgress]) -> RunState:
+    """These replicas have new lags, paces or counts. Their states stay."""
+    assert all(own.state is state.of(machine).state for machine, own in replicas.items())
+    return replace(state, replicas={**state.replicas, **replicas})
 
 
-class RoundBegun(NamedTuple):
-    """``steps`` are those that the round covers. The other fields become those of the state."""
-
-    steps: int
-    global_step: int
-    leader: int
-    rates: Rates
-    has_old_rates: bool
-    idle: frozenset[str]
-
-
-class UpdatesJudged(NamedTuple):
-    usual_norm: float
-
-
-class UpdatesCompared(NamedTuple):
-    cosine: float
-
-
-class FragmentsExchanged(NamedTuple):
-    """A round that covers these ``steps`` has exchanged some of the model's fragments."""
-
-    fragments: range
-    total: int
-    steps: int
-
-
-class CadenceChosen(NamedTuple):
-    cadence: Cadence
-
-
-class RatesScaled(NamedTuple):
-    factor: float
-
-
-# The data
-
-
-class LastStepNamed(NamedTuple):
-    last_step: int | None
-
-
-class InputsCompared(NamedTuple):
-    inputs: Comparison
-
-
-class DatasetsSeen(NamedTuple):
-    datasets: tuple[Probe, ...]
-    are_several: bool
-
-
-class LedgerUpdated(NamedTuple):
-    ledger: Ledger
-
-
-class SharingUpdated(NamedTuple):
-    sharing: Sharing
-
-
-class CountRestarted(NamedTuple):
-    """The run counts its shared steps anew, as the furthest script does."""
-
-    sharing: Sharing
-
-
-# The all-reduce
-
-
-class StepReduced(NamedTuple):
-    """An all-reduce has had this ``fraction`` of the samples of so many ``steps``, each with ``all_reduces``."""
-
-    step: int
-    all_reduces: int
-    fraction: float
-    steps: int = 1
-    was_early: bool = False
-
-
-class GradientsJudged(NamedTuple):
-    usual_norm: float
-    suspects: dict[int, Suspicion]
-
-
-class UnknownLossSliced(NamedTuple):
-    """Whether the model is that of the script alone now depends on its loss."""
-
-
-class DeviationFound(NamedTuple):
-    """The model is no longer that of the script alone. The run keeps the first reason, unless another ``is_grave``."""
-
-    reason: Reason
-    optimizers_differ: bool = False
-    is_grave: bool = False
-
-
-class OptimizersParted(NamedTuple):
-    """Replicas that have trained apart have not come to the same bits."""
-
-
-class OptimizerStateCopied(NamedTuple):
-    """The active replicas have the optimizer state of one of them."""
-
-
-class AllReducesForgotten(NamedTuple):
-    """The scripts have all-reduced their first steps, and go on with a division that has no all-reduce."""
-
-
-# The changes of mode
-
-
-class DivisionDecided(NamedTuple):
-    decision: DivisionDecision
-
-
-class GradientsSized(NamedTuple):
-    """They have these bytes, by bits. The bits are then chosen anew."""
-
-    sizes: dict[int, int]
-
-
-class BitsChosen(NamedTuple):
-    bits: int
-    seconds: dict[int, float]
-
-
-class BitsLimited(NamedTuple):
-    least: int
-
-
-class ObstacleFound(NamedTuple):
-    """The next round must change to local steps."""
-
-    reason: Reason
-
-
-class LocalStepsBegun(NamedTuple):
-    """The steps after the present one have no all-reduce."""
-
-
-class LinkProbed(NamedTuple):
-    link: ProbedLink
-
-
-class LinkRecovered(NamedTuple):
-    """The next full round must end the local steps."""
-
-
-class LocalStepsEnded(NamedTuple):
-    """The active replicas have equal weights and optimizer states, and all-reduce again."""
-
-
-_ReplicaChange: TypeAlias = (
-    ReplicasChanged
-    | ProgressMeasured
-    | LeaderChanged
-    | Decided
-    | ValueKept
-    | OptimizerStateRestored
-    | CommandsRestarted
-    | DiscardLimitSet
-    | TrainingDiscarded
-    | TrainingLeft
-    | UseUpdated
-    | TrainerChosen
-)
-_RoundChange: TypeAlias = (
-    DelayMeasured
-    | FullRoundCalled
-    | RoundBegun
-    | UpdatesJudged
-    | UpdatesCompared
-    | FragmentsExchanged
-    | CadenceChosen
-    | RatesScaled
-)
-_DataChange: TypeAlias = LastStepNamed | InputsCompared | DatasetsSeen | LedgerUpdated | SharingUpdated | CountRestarted
-_AllReduceChange: TypeAlias = (
-    StepReduced
-    | GradientsJudged
-    | UnknownLossSliced
-    | DeviationFound
-    | OptimizersParted
-    | OptimizerStateCopied
-    | AllReducesForgotten
-)
-_ModeChange: TypeAlias = (
-    DivisionDecided
-    | GradientsSized
-    | BitsLimited
-    | BitsChosen
-    | ObstacleFound
-    | LocalStepsBegun
-    | LinkProbed
-    | LinkRecovered
-    | LocalStepsEnded
-)
-Event: TypeAlias = _ReplicaChange | _RoundChange | _DataChange | _AllReduceChange | _ModeChange
-
-
-def apply(state: RunState, *events: Event) -> RunState:
-    """Return the state after these events."""
-    for event in events:
-        if isinstance(event, _ReplicaChange):
-            state = _change_replicas(state, event)
-        elif isinstance(event, _RoundChange):
-            state = _change_round(state, event)
-        elif isinstance(event, _DataChange):
-            state = _change_data(state, event)
-        elif isinstance(event, _ModeChange):
-            state = _change_mode(state, event)
-        else:
-            state = _change_all_reduce(state, event)
+def decide(state: RunState, *decisions: Decision) -> RunState:
+    for decision in decisions:
+        needed = [x for x in state.decisions if x.action in (STOP, RETRY) or x.global_step >= state.global_step]
+        state = replace(state, decisions=tuple(dict.fromkeys([*needed, decision])))
     return state
 
 
-def _change_replicas(state: RunState, event: _ReplicaChange) -> RunState:
-    match event:
-        case ReplicasChanged(events):
-            changed = {machine: state.of(machine).after(one) for machine, one in events.items()}
-            return replace(state, replicas=state.replicas | changed)
-        case ProgressMeasured(replicas):
-            assert all(own.state is state.of(machine).state for machine, own in replicas.items())
-            return replace(state, replicas={**state.replicas, **replicas})
-        case LeaderChanged(leader):
-            return replace(state, leader=leader)
-        case Decided(decision):
-            needed = [x for x in state.decisions if x.action in (STOP, RETRY) or x.global_step >= state.global_step]
-            return replace(state, decisions=tuple(dict.fromkeys([*needed, decision])))
-        case ValueKept(topic, value):
-            return replace(state, values=state.values | {topic: value})
-        case CommandsRestarted():
-            return _begin_again(state)
-        case DiscardLimitSet(step):
-            return replace(state, discard_limit=step)
-        case TrainingDiscarded():
-            return RunState(delay=state.delay)
-        case TrainingLeft():
-            use = MachineUse(trainer=state.use.trainer, is_undivided=True)
-            return RunState(delay=state.delay, earlier_steps=state.earlier_steps + state.global_step, use=use)
-        case OptimizerStateRestored(number):
-            return replace(state, restored_round=number)
-        case UseUpdated(use):
-            return replace(state, use=use)
-        case TrainerChosen(machine):
-            return _choose_trainer(state, machine)
+def keep_values(state: RunState, values: dict[str, str]) -> RunState:
+    return replace(state, values=state.values | values)
 
 
-def _choose_trainer(state: RunState, machine: int) -> RunState:
-    before = state.use
-    use = MachineUse(
-        trainer=machine,
-        is_undivided=before.is_undivided or not state.has_begun,
-        calls=before.calls,
-        failed_at=before.failed_at,
-        times=StepTimes(slowness=before.times.slowness, excess=before.times.excess),
-    )
-    assignments = (Assignment.to_one(machine, state.sharing.machines),) if state.round else ()
-    return replace(state, use=use, discard_limit=0, sharing=replace(state.sharing, assignments=assignments))
-
-
-def _begin_again(state: RunState) -> RunState:
+def restart_commands(state: RunState) -> RunState:
+    """All commands start again, and the next round is a first one. They repeat what the leader has decided."""
     fresh = RunState(
         delay=state.delay, earlier_steps=state.earlier_steps, decisions=state.decisions, values=state.values
     )
@@ -369,119 +91,169 @@ def _begin_again(state: RunState) -> RunState:
     return replace(fresh, steps=state.steps, sharing=sharing, all_reduce=all_reduce)
 
 
-def _change_round(state: RunState, event: _RoundChange) -> RunState:
-    match event:
-        case DelayMeasured(seconds):
-            return replace(state, delay=seconds)
-        case FullRoundCalled(calls):
-            return replace(state, calls=max(state.calls, calls))
-        case RoundBegun():
-            return replace(
-                state,
-                round=state.round + 1,
-                steps=state.steps + event.steps,
-                global_step=event.global_step,
-                leader=event.leader,
-                rates=event.rates,
-                has_old_rates=event.has_old_rates,
-                idle=event.idle,
-                calls=0,
-            )
-        case UpdatesJudged(usual_norm):
-            return replace(state, usual_norm=usual_norm)
-        case UpdatesCompared(cosine):
-            return replace(state, agreement=round(cosine, 3))
-        case FragmentsExchanged(fragments, total, steps):
-            ages = [0 if fragment in fragments else age + steps for fragment, age in enumerate(state.ages_of(total))]
-            intervals = state.intervals + (fragments.stop == total)
-            return replace(state, ages=tuple(ages), intervals=intervals, next_fragment=fragments.stop % total)
-        case CadenceChosen(cadence):
-            return replace(state, cadence=cadence)
-        case RatesScaled(factor):
-            return replace(state, factor=factor)
+def discard_training(state: RunState) -> RunState:
+    """All commands start again, and nothing of their first steps counts."""
+    return RunState(delay=state.delay)
 
 
-def _change_data(state: RunState, event: _DataChange) -> RunState:
-    match event:
-        case LastStepNamed(last_step):
-            return replace(state, last_step=last_step)
-        case InputsCompared(inputs):
-            return replace(state, inputs=inputs)
-        case DatasetsSeen(datasets, are_several):
-            return replace(state, datasets=datasets, has_several_datasets=state.has_several_datasets or are_several)
-        case LedgerUpdated(ledger):
-            return replace(state, data=ledger)
-        case SharingUpdated(sharing):
-            return replace(state, sharing=sharing)
-        case CountRestarted(sharing):
-            replicas = {machine: replace(own, reached=0, sent={}) for machine, own in state.replicas.items()}
-            return replace(state, sharing=sharing, global_step=0, replicas=replicas)
+def leave_training(state: RunState) -> RunState:
+    """The machine that trains alone begins a training with other weights, or begins its training again."""
+    use = MachineUse(trainer=state.use.trainer, is_undivided=True)
+    return RunState(delay=state.delay, earlier_steps=state.earlier_steps + state.global_step, use=use)
 
 
-def _change_all_reduce(state: RunState, event: _AllReduceChange) -> RunState:
+def choose_trainer(state: RunState, machine: int) -> RunState:
+    """No script runs. That of this machine is going to train alone."""
+    before = state.use
+    use = MachineUse(
+        trainer=machine,
+        is_undivided=before.is_undivided or not state.has_begun,
+        calls=before.calls,
+        failed_at=before.failed_at,
+        times=StepTimes(slowness=before.times.slowness, excess=before.times.excess),
+    )
+    assignments = (Assignment.to_one(machine, state.sharing.machines),) if state.round else ()
+    return replace(state, use=use, discard_limit=0, sharing=replace(state.sharing, assignments=assignments))
+
+
+# The rounds
+
+
+def call_full_round(state: RunState, calls: int) -> RunState:
+    """A full round is needed, but not all scripts wait yet."""
+    return replace(state, calls=max(state.calls, calls))
+
+
+def begin_round(
+    state: RunState, steps: int, global_step: int, leader: int, rates: Rates, idle: frozenset[str], has_old_rates: bool
+) -> RunState:
+    """``steps`` are those that the round covers. The other arguments become fields of the state."""
+    state = replace(state, round=state.round + 1, steps=state.steps + steps, calls=0)
+    return replace(state, global_step=global_step, leader=leader, rates=rates, idle=idle, has_old_rates=has_old_rates)
+
+
+def exchange_fragments(state: RunState, fragments: range, total: int, steps: int) -> RunState:
+    """A round that covers these ``steps`` has exchanged some of the model's fragments."""
+    ages = [0 if fragment in fragments else age + steps for fragment, age in enumerate(state.ages_of(total))]
+    intervals = state.intervals + (fragments.stop == total)
+    return replace(state, ages=tuple(ages), intervals=intervals, next_fragment=fragments.stop % total)
+
+
+# The data
+
+
+def note_datasets(state: RunState, datasets: tuple[Probe, ...], *, are_several: bool) -> RunState:
+    return replace(state, datasets=datasets, has_several_datasets=state.has_several_datasets or are_several)
+
+
+def restart_count(state: RunState, sharing: Sharing) -> RunState:
+    """The run counts its shared steps anew, as the furthest script does."""
+    replicas = {machine: replace(own, reached=0, sent={}) for machine, own in state.replicas.items()}
+    return replace(state, sharing=sharing, global_step=0, replicas=replicas)
+
+
+# The all-reduce
+
+
+def count_all_reduce(
+    state: RunState, step: int, *, all_reduces: int, fraction: float, steps: int, was_early: bool
+) -> RunState:
+    """An all-reduce has had this ``fraction`` of the samples of so many ``steps``, each with ``all_reduces``."""
     own = state.all_reduce
-    match event:
-        case StepReduced():
-            return _count_all_reduce(state, event)
-        case DeviationFound(reason, differ, is_grave):
-            has_other_cause = own.deviation is not None and own.deviation.cause is not reason.cause
-            if reason.replaces(own.deviation) or (is_grave and has_other_cause):
-                own = replace(own, deviation=reason)
-            own = replace(own, optimizers_differ=own.optimizers_differ or differ)
-        case GradientsJudged(usual_norm, suspects):
-            own = replace(own, usual_norm=usual_norm, suspects=suspects)
-        case AllReducesForgotten():
-            return replace(state, all_reduce=AllReduceState(), use=MachineUse())
-        case UnknownLossSliced():
-            own = replace(own, slices_unknown_loss=True)
-        case OptimizersParted():
-            own = replace(own, optimizers_differ=True)
-        case OptimizerStateCopied():
-            own = replace(own, optimizers_differ=False)
-    return replace(state, all_reduce=own)
-
-
-def _change_mode(state: RunState, event: _ModeChange) -> RunState:
-    own = state.all_reduce
-    match event:
-        case DivisionDecided(decision):
-            takes_turns = decision.candidate.way == "turns"
-            use = replace(state.use, decision=decision, takes_turns=takes_turns, needs_timing=False, is_apart=False)
-            return replace(state, use=use)
-        case GradientsSized(sizes):
-            own = replace(own, sizes=sizes, bits=0)
-        case BitsChosen(bits, seconds):
-            own = replace(own, bits=bits, seconds=seconds)
-        case BitsLimited(least):
-            own = replace(own, least_bits=least, bits=max(least, own.bits))
-        case ObstacleFound(reason):
-            own = replace(own, obstacle=own.obstacle or reason)
-        case LocalStepsBegun():
-            # Each return costs a copy of the optimizer state, so a link that keeps failing is probed ever later.
-            pause = MIN_INTERVAL * 4 ** min(own.returns, 4) * state.sharing.cycle_length
-            probe_step = state.global_step + pause if own.blames_link else None
-            own = replace(own, until=state.global_step if own.step else 0, probe_step=probe_step)
-        case LinkProbed(link):
-            own = replace(own, link=link)
-        case LinkRecovered():
-            own = replace(own, obstacle=None, probe_step=None)
-        case LocalStepsEnded():
-            made = max(1, state.global_step - (own.until or state.sharing.first))
-            own = replace(own, until=None, local_steps=own.local_steps + made, returns=own.returns + 1)
-            return replace(state, all_reduce=own, cadence=Cadence())
-    return replace(state, all_reduce=own)
-
-
-def _count_all_reduce(state: RunState, event: StepReduced) -> RunState:
-    own = state.all_reduce
-    if event.step != own.step and own.rounds:
-        count = own.rounded_steps.get(own.bits, 0) + event.steps
+    if step != own.step and own.rounds:
+        count = own.rounded_steps.get(own.bits, 0) + steps
         own = replace(own, rounded_steps=own.rounded_steps | {own.bits: count})
-    own = replace(own, step=event.step, covered_steps=event.steps, all_reduces=event.all_reduces)
-    own = replace(own, late_sums=0 if event.was_early else own.late_sums + 1)
+    own = replace(own, step=step, covered_steps=steps, all_reduces=all_reduces)
+    own = replace(own, late_sums=0 if was_early else own.late_sums + 1)
     # A step with several backward passes has several all-reduces, but lacks its samples only once.
-    if event.fraction == 1 or event.step == own.short_step:
+    if fraction == 1 or step == own.short_step:
         return replace(state, all_reduce=own)
-    sharing = replace(state.sharing, missed=state.sharing.missed + max(0.0, 1 - event.fraction) * event.steps)
-    state = replace(state, sharing=sharing, all_reduce=replace(own, short_step=event.step))
-    return apply(state, DeviationFound(because(Cause.INCOMPLETE_STEP, event.step, event.fraction)))
+    sharing = replace(state.sharing, missed=state.sharing.missed + max(0.0, 1 - fraction) * steps)
+    state = replace(state, sharing=sharing, all_reduce=replace(own, short_step=step))
+    return deviate(state, because(Cause.INCOMPLETE_STEP, step, fraction))
+
+
+def note_suspects(state: RunState, suspects: dict[int, Suspicion], usual_norm: float) -> RunState:
+    return _update_all_reduce(state, suspects=suspects, usual_norm=usual_norm)
+
+
+def slice_unknown_loss(state: RunState) -> RunState:
+    """Whether the model is that of the script alone now depends on its loss."""
+    return _update_all_reduce(state, slices_unknown_loss=True)
+
+
+def deviate(state: RunState, reason: Reason, *, is_grave: bool = False) -> RunState:
+    """The model is no longer that of the script alone. The run keeps the first reason, unless another ``is_grave``."""
+    known = state.all_reduce.deviation
+    has_other_cause = known is not None and known.cause is not reason.cause
+    if reason.replaces(known) or (is_grave and has_other_cause):
+        return _update_all_reduce(state, deviation=reason)
+    return state
+
+
+def part_optimizers(state: RunState) -> RunState:
+    """The replicas may have different optimizer states, as after they have trained apart."""
+    return _update_all_reduce(state, optimizers_differ=True)
+
+
+def unite_optimizers(state: RunState) -> RunState:
+    """The active replicas have the optimizer state of one of them."""
+    return _update_all_reduce(state, optimizers_differ=False)
+
+
+def forget_all_reduces(state: RunState) -> RunState:
+    """The scripts have all-reduced their first steps, and go on with a division that has no all-reduce."""
+    return replace(state, all_reduce=AllReduceState(), use=MachineUse())
+
+
+# The changes of mode
+
+
+def decide_division(state: RunState, decision: DivisionDecision) -> RunState:
+    takes_turns = decision.candidate.way == "turns"
+    use = replace(state.use, decision=decision, takes_turns=takes_turns, needs_timing=False, is_apart=False)
+    return replace(state, use=use)
+
+
+def note_sizes(state: RunState, sizes: dict[int, int]) -> RunState:
+    """The gradients have these bytes, by bits. The bits are then chosen anew."""
+    return _update_all_reduce(state, sizes=sizes, bits=0)
+
+
+def choose_bits(state: RunState, bits: int, seconds: dict[int, float]) -> RunState:
+    return _update_all_reduce(state, bits=bits, seconds=seconds)
+
+
+def limit_bits(state: RunState, least: int) -> RunState:
+    return _update_all_reduce(state, least_bits=least, bits=max(least, state.all_reduce.bits))
+
+
+def note_link(state: RunState, link: ProbedLink) -> RunState:
+    return _update_all_reduce(state, link=link)
+
+
+def note_obstacle(state: RunState, reason: Reason) -> RunState:
+    """The next round must change to local steps."""
+    return _update_all_reduce(state, obstacle=state.all_reduce.obstacle or reason)
+
+
+def begin_local_steps(state: RunState) -> RunState:
+    """The steps after the present one have no all-reduce."""
+    own = state.all_reduce
+    # Each return costs a copy of the optimizer state, so a link that keeps failing is probed ever later.
+    pause = MIN_INTERVAL * 4 ** min(own.returns, 4) * state.sharing.cycle_length
+    probe_step = state.global_step + pause if own.blames_link else None
+    return _update_all_reduce(state, until=state.global_step if own.step else 0, probe_step=probe_step)
+
+
+def clear_obstacle(state: RunState) -> RunState:
+    """The link has recovered, or is not needed. The next full round must end the local steps."""
+    return _update_all_reduce(state, obstacle=None, probe_step=None)
+
+
+def end_local_steps(state: RunState) -> RunState:
+    """The active replicas have equal weights and optimizer states, and all-reduce again."""
+    own = state.all_reduce
+    made = max(1, state.global_step - (own.until or state.sharing.first))
+    own = replace(own, until=None, local_steps=own.local_steps + made, returns=own.returns + 1)
+    return replace(state, all_reduce=own, cadence=Cadence())

@@ -13,7 +13,6 @@ from typing import NamedTuple
 from stretto.hooks.messages.leader import ENDING, OFFSET, RETRY, STOP, Answer, Briefing, Decision, Question
 from stretto.joined.protocol import events
 from stretto.joined.protocol.attendance import find_awaited, is_active
-from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Status
 
@@ -83,7 +82,7 @@ def rule(statuses: Sequence[Status], state: RunState, config: RunConfig) -> Ruli
             return _retry(machine, questions, members, state)
     leader = min(members, key=lambda machine: (machine != state.leader, seniority(machine, state, config)))
     if state.leader is None or (leader in questions and questions[leader].is_task):
-        state = apply(state, events.LeaderChanged(leader))
+        state = events.update(state, leader=leader)
     return _follow(leader, questions, members, state)
 
 
@@ -127,8 +126,9 @@ def _follow(leader: int, questions: Mapping[int, Question], members: Mapping[int
     if leading.is_task:
         return Ruling(state, {leader: Answer()})  # It performs the task, and comes back with the result.
     if leading.value is not None:
-        kept = [events.ValueKept(leading.topic, leading.value)] * leading.is_kept
-        return Ruling(apply(state, *kept), dict.fromkeys(together, Answer(value=leading.value)))
+        if leading.is_kept:
+            state = events.keep_values(state, {leading.topic: leading.value})
+        return Ruling(state, dict.fromkeys(together, Answer(value=leading.value)))
     passed = [status for m, status in members.items() if m not in together and _is_in_step(m, leader, state)]
     step = max((max(leading.global_step, _find_next_wait(status, state)) + 1 for status in passed), default=0)
     wishes = leading.wishes if passed else [wish for wish in leading.wishes if wish.action == STOP]
@@ -162,7 +162,7 @@ def _find_next_wait(status: Status, state: RunState) -> int:
 
 
 def _decide(state: RunState, machine: int, wishes: Sequence[Decision], step: int) -> RunState:
-    return apply(state, *(events.Decided(one.at(state.of(machine).in_run(step))) for one in wishes))
+    return events.decide(state, *(one.at(state.of(machine).in_run(step)) for one in wishes))
 
 
 def _retry(caller: int, questions: Mapping[int, Question], members: Mapping[int, Status], state: RunState) -> Ruling:

@@ -34,7 +34,6 @@ from stretto.joined.protocol import (
 )
 from stretto.joined.protocol.disk import Disk, Extras, Saved
 from stretto.joined.protocol.divisions import division_of, sync_mode_of
-from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.gathering import CutOff, gather
 from stretto.joined.protocol.layout import count_weights
 from stretto.joined.protocol.machine_use import MachineUse
@@ -220,7 +219,7 @@ class Machine:
             self._say("the scripts start once more, without the files that their first start has created")
             self._close_script()
             self._host.discard_first_start(with_set_up=True)
-            self.state = apply(self.state, events.CommandsRestarted())
+            self.state = events.restart_commands(self.state)
             return True
         return self._replaces_trainer(statuses)
 
@@ -237,7 +236,7 @@ class Machine:
             self._close_script()
         self._disk.forget_training(finished)
         self._begin_reports_anew()
-        self.state = apply(self.state, events.TrainingLeft())
+        self.state = events.leave_training(self.state)
         return True
 
     def _retry_without(self, shortcuts: frozenset[str], *, keeps_progress: bool) -> None:
@@ -249,7 +248,7 @@ class Machine:
             self._go_back()
         else:
             self._discard_training()
-            self.state = apply(self.state, events.TrainingDiscarded())
+            self.state = events.discard_training(self.state)
 
     def _replaces_trainer(self, statuses: Sequence[Status]) -> bool:
         """If one machine trains alone, no other script carries on after its failure. Return whether one starts."""
@@ -257,8 +256,8 @@ class Machine:
             return False
         self._say(successor.line)
         self._close_script()
-        failed = events.UseUpdated(replace(self.state.use, failed_at=successor.failed_at))
-        self.state = apply(self.state, failed, events.TrainerChosen(successor.machine))
+        failed = events.update(self.state, use=replace(self.state.use, failed_at=successor.failed_at))
+        self.state = events.choose_trainer(failed, successor.machine)
         self._go_back()
         return True
 
@@ -269,7 +268,7 @@ class Machine:
             self._begin_again(self._saved, use)
         elif not self.state.round:
             self._host.discard_first_start()
-            self.state = apply(self.state, events.CommandsRestarted())
+            self.state = events.restart_commands(self.state)
         elif sync_mode_of(self._weights.config, self.state).is_synchronous:
             if (saved := self._disk.find_last_copy()) is not None:
                 self._begin_again(saved, use)
@@ -277,7 +276,7 @@ class Machine:
                 self._say("no machine has a copy of the run yet, so it begins again")
                 self._disk.forget_training("")
                 self._discard_training()
-                self.state = apply(self.state, events.TrainingDiscarded(), events.TrainerChosen(use.trainer))
+                self.state = events.choose_trainer(events.discard_training(self.state), use.trainer)
 
     def _discard_training(self) -> None:
         self._close_script()
@@ -449,8 +448,9 @@ class Machine:
             self._notices.on_decision(decision, ruling.answers.keys())
             has_reports = any(status.report for status in statuses)
             self._has_missed_retry |= decision.action == RETRY and has_reports and not self.state.round
-        if (ends := resuming.list_ends(ruling.state)) != resuming.list_ends(self.state):
-            self._disk.amend(lambda saved: apply(saved, *ends))
+        stops, endings = resuming.find_ends(ruling.state)
+        if (stops, endings) != resuming.find_ends(self.state):
+            self._disk.amend(lambda saved: events.keep_values(events.decide(saved, *stops), endings))
         self.state = ruling.state
         if (script := self.script) is not None:
             script.briefing = leadership.brief(script.machine, self.state, self._weights.config)
@@ -487,15 +487,15 @@ class Machine:
             self._has_missed_retry = False
             self._close_script()
             self._host.discard_first_start()
-            self.state = apply(self.state, events.CommandsRestarted())
+            self.state = events.restart_commands(self.state)
             return
         elif not division_of(self._weights.config).allows_all_reduce:
-            self.state = apply(self.state, events.AllReducesForgotten())
+            self.state = events.forget_all_reduces(self.state)
         elif self.state.use.trainer is None and all(one.report.data.is_alone for one in participants):
-            self.state = apply(self.state, events.UseUpdated(MachineUse(is_apart=True, is_undivided=True)))
+            self.state = events.update(self.state, use=MachineUse(is_apart=True, is_undivided=True))
         if participants:
             limit = retries.find_discard_limit(self._weights.config, self.state, participants[0])
-            self.state = apply(self.state, events.DiscardLimitSet(limit))
+            self.state = events.update(self.state, discard_limit=limit)
             self._run_round(statuses, participants)
 
     def _run_round(self, statuses: Sequence[Status], participants: Sequence[Participant]) -> None:
@@ -510,7 +510,7 @@ class Machine:
         resuming.share_past(self.state, self._group, self._disk, participants, self.script)
         before = data_checks.remember_datasets(self.state, participants)
         if division_of(self._weights.config).needs_probe(before, statuses, participants):
-            before = apply(before, events.DelayMeasured(self._start.measure_delay()))
+            before = events.update(before, delay=self._start.measure_delay())
             step = max(one.global_step for one in participants)
             before = self._link.probe(before, len(statuses), step, count_weights(self._weights.slots))
         self.state = self._disk.advance(lambda: self._rounds.run(before, statuses, participants, self._sync_points))
@@ -583,7 +583,7 @@ class Machine:
             self._progress.fail(texts)
             advice = ". Once the cause is removed, --resume continues from the last save" * self._disk.can_resume
             return [Detail(account), *remarks[:-1], f"{remarks[-1]}{advice}"], ""
-        included = apply(state, events.LedgerUpdated((final.state_of_script or state).data))
+        included = events.update(state, data=(final.state_of_script or state).data)
         harm = warn_of_harm(tally, state, config)
         speedup = self._progress.finish(statuses, included, config, texts, harm)
         has_all_data = is_complete(tally, state)

@@ -17,7 +17,6 @@ from msgspec import structs
 
 from stretto.joined.protocol import events, ledger, rates
 from stretto.joined.protocol.attendance import is_current
-from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.replicas import ReplicaProgress
 from stretto.joined.protocol.run_state import RunConfig, RunState
@@ -72,8 +71,8 @@ class Plan:
     only_compares: bool = False
     has_whole_steps: bool = False
 
-    def after(self, *happened: events.Event) -> Plan:
-        return replace(self, state=apply(self.state, *happened))
+    def with_state(self, state: RunState) -> Plan:
+        return replace(self, state=state)
 
 
 def find_new_slots(participants: Sequence[Participant], known: Collection[Slot]) -> NewSlots:
@@ -131,8 +130,8 @@ def plan_round(
     steps, needs_full_sync, idle = _combine_reports(participants, ahead, weights)
     if not counts_repeated_steps:
         steps = min(steps, max(1, global_step - state.global_step))
-    begun = events.RoundBegun(steps, global_step, leader, run_rates, has_old_rates=not ahead, idle=idle)
-    after = apply(state, begun, events.ProgressMeasured(replicas))
+    begun = events.begin_round(state, steps, global_step, leader, run_rates, idle, has_old_rates=not ahead)
+    after = events.note_progress(begun, replicas)
     return Plan(participants, weights, steps, needs_full_sync or bool(written), written, after)
 
 
@@ -250,7 +249,7 @@ def judge_updates(plan: Plan, norms: Mapping[int, float]) -> Plan:
         plan,
         weights={machine: weight for machine, weight in plan.weights.items() if machine in good},
         written={machine: tensors for machine, tensors in plan.written.items() if machine in good},
-        state=apply(plan.state, events.UpdatesJudged(usual)),
+        state=events.update(plan.state, usual_norm=usual),
         rejected=frozenset(norms.keys() - good.keys()),
         has_diverged=bool(norms) and not good,
     )
@@ -284,4 +283,4 @@ def commit(plan: Plan, fragments: range, count: int, survivors: Collection[int |
             own = structs.replace(own, reached=own.reached + lost, dropped=own.dropped + lost, sent={})
         needs_repair = one.machine in plan.rejected and 0 < len(fragments) < count and not plan.has_diverged
         replicas[one.machine] = structs.replace(own, needs_repair=needs_repair)
-    return apply(plan.state, events.ProgressMeasured(replicas), events.FragmentsExchanged(fragments, count, plan.steps))
+    return events.exchange_fragments(events.note_progress(plan.state, replicas), fragments, count, plan.steps)

@@ -12,13 +12,12 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from stretto.errors import UsageError
-from stretto.hooks.messages.leader import ENDING, STOP, TrainingHistory, step_of_ending
+from stretto.hooks.messages.leader import ENDING, STOP, Decision, TrainingHistory, step_of_ending
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined.protocol import checks, events
 from stretto.joined.protocol.disk import Disk, Saved
 from stretto.joined.protocol.divisions import division_of, sync_mode_of
-from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.machine_use import MachineUse
 from stretto.joined.protocol.ports import Group, Script
@@ -28,10 +27,10 @@ from stretto.joined.protocol.status import Participant
 
 def begin_again(saved: Saved) -> RunState:
     """Return the state of a new run that remembers the decisions and the flaws of the saved one."""
-    state = apply(saved.state, events.CommandsRestarted())
+    state = events.restart_commands(saved.state)
     if sync_mode_of(saved.config, saved.state).is_synchronous:
         return state
-    return apply(state, events.DeviationFound(because(Cause.EARLIER_LOCAL_STEPS)))
+    return events.deviate(state, because(Cause.EARLIER_LOCAL_STEPS))
 
 
 def adopt_choices(saved: RunConfig, options: Options) -> RunConfig:
@@ -57,7 +56,7 @@ def choose_trainer(config: RunConfig, state: RunState) -> RunState:
     if not sync_mode_of(config, state).is_synchronous or (config.machines > 1 and state.use.trainer is None):
         return state
     former = state.use.trainer or 0
-    return apply(state, events.TrainerChosen(former if former < config.machines else 0))
+    return events.choose_trainer(state, former if former < config.machines else 0)
 
 
 def with_trainer(saved: Saved, use: MachineUse) -> Saved:
@@ -65,21 +64,21 @@ def with_trainer(saved: Saved, use: MachineUse) -> Saved:
     if not sync_mode_of(saved.config, saved.state).is_synchronous:
         return saved
     if use.trainer is None:
-        return saved._replace(state=apply(saved.state, events.UseUpdated(MachineUse(calls=use.calls))))
-    known = events.UseUpdated(replace(use, is_undivided=saved.state.use.is_undivided))
-    return saved._replace(state=apply(saved.state, known, events.TrainerChosen(use.trainer)))
+        return saved._replace(state=events.update(saved.state, use=MachineUse(calls=use.calls)))
+    known = events.update(saved.state, use=replace(use, is_undivided=saved.state.use.is_undivided))
+    return saved._replace(state=events.choose_trainer(known, use.trainer))
 
 
-def list_ends(state: RunState) -> list[events.Event]:
-    """Return what tells a restarted script where its trainings end. Its checkpoints do not."""
-    stops = [events.Decided(one) for one in state.decisions if one.action == STOP]
-    return [*stops, *(events.ValueKept(*kept) for kept in state.values.items() if kept[0].startswith(ENDING))]
+def find_ends(state: RunState) -> tuple[list[Decision], dict[str, str]]:
+    """Return the stops and the values that tell a restarted script where its trainings end. Its checkpoints do not."""
+    stops = [one for one in state.decisions if one.action == STOP]
+    return stops, {topic: value for topic, value in state.values.items() if topic.startswith(ENDING)}
 
 
 def is_at_end(state: RunState) -> bool:
     """Return whether a training ends after the last round."""
-    steps = {one.global_step for one in state.decisions if one.action == STOP}
-    return state.global_step in steps.union(step_of_ending(topic) for topic in state.values if topic.startswith(ENDING))
+    stops, endings = find_ends(state)
+    return state.global_step in {one.global_step for one in stops}.union(map(step_of_ending, endings))
 
 
 def prefers_checkpoint(saved: Saved, participants: Sequence[Participant]) -> bool:
@@ -112,7 +111,7 @@ def restore_scripts(state: RunState, group: Group, disk: Disk, script: Script | 
     if script is not None and histories:
         disk.restore_history(script, max(histories, key=lambda history: history.global_step))
     is_restored = all(has_state for has_state, _ in found)
-    return apply(state, events.OptimizerStateRestored(state.round + 1 if is_restored else 0))
+    return events.update(state, restored_round=state.round + 1 if is_restored else 0)
 
 
 def share_past(

@@ -19,7 +19,6 @@ from msgspec.structs import replace
 from stretto.errors import NetworkError, StrettoError
 from stretto.joined.protocol import agreement, events
 from stretto.joined.protocol.divisions import Division, division_of
-from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.layout import Slot, count_weights
 from stretto.joined.protocol.plan import NewSlots, Plan, find_new_slots, judge_updates, matching_slots
@@ -100,7 +99,7 @@ class Rounds:
             return self._run_partial(state, plan, statuses, offers, own)
         if calls := self._call_together(state, plan, offers, own):
             kept = use if self._mode(state).is_synchronous else state.use  # (local steps may be ending for it)
-            return apply(state, events.FullRoundCalled(calls), events.UseUpdated(kept))
+            return events.update(events.call_full_round(state, calls), use=kept)
         if own is not None and plan.state.use.is_spare(own.script.machine) and not new:
             own = None  # Its script is about to be stopped.
         is_all_reduced = self._mode(state).is_synchronous and self._mode(plan.state).is_synchronous
@@ -110,9 +109,9 @@ class Rounds:
             return self._run_without_weights(state, plan, statuses, own)
         unites_scripts = use.is_apart and plan.is_exact and _sends_weights(plan, statuses)
         if unites_scripts and not self._are_weights_equal(plan, statuses, own):
-            plan = plan.after(events.OptimizersParted())
+            plan = plan.with_state(events.part_optimizers(plan.state))
         after = self._run_full(state, plan, statuses, new, own)
-        return apply(state, events.UseUpdated(replace(use, calls_spares=False))) if after is None else after
+        return events.update(state, use=replace(use, calls_spares=False)) if after is None else after
 
     def _call_together(self, state: RunState, plan: Plan, offers: Sequence[Status], own: SyncPoints | None) -> int:
         """Bring the scripts to the same place. Return the new ``RunState.calls``, or 0 if they are all there."""
@@ -313,7 +312,7 @@ class Rounds:
         state = self._mode(state).adapt(state, plan, statuses, self._weights, may_switch=may_switch)
         if has_equalized and not self._weights.equalizes:
             self._notices.on_cheap_outer_step()
-        return apply(state, events.RatesScaled(self._division.find_factor(state, plan)))
+        return events.update(state, factor=self._division.find_factor(state, plan))
 
     def _measure_speeds(self, state: RunState, participants: Sequence[Participant]) -> None:
         if state.steps < 2 * MIN_INTERVAL or len(participants) != self._weights.config.machines:

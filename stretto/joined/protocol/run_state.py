@@ -82,7 +82,7 @@ class RunConfig(Struct, kw_only=True):
 class RunState(Struct, frozen=True, kw_only=True):
     """How far the run is. All machines compute the same one, and a machine that joins adopts it.
 
-    It changes only through :func:`stretto.joined.protocol.events.apply`.
+    It changes only through the functions of :mod:`stretto.joined.protocol.events`.
 
     Attributes:
         round: the number of rounds in which a script took part.
@@ -110,7 +110,7 @@ class RunState(Struct, frozen=True, kw_only=True):
         sharing: the progress in shared steps.
         use: whether one machine trains alone.
         discard_limit: scripts that all fail before this step start from the beginning. It is not saved.
-        restored_round: the round before which all waiting scripts have got the saved optimizer state.
+        restored_round: the round before which all waiting scripts have got the saved optimizer state, or 0.
         decisions: those of the leader that lie ahead, and all stops and retries.
         values: by topic, those of the leader that a restarted script needs again, such as the values of a trial.
     """

@@ -14,7 +14,6 @@ from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Reason
 from stretto.joined.protocol import checks, events, frozen, shares
 from stretto.joined.protocol.divisions import division_of, settle_division
-from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.ports import Group, Host, Script, Weights
 from stretto.joined.protocol.reporting.reasons import explain, since
@@ -51,7 +50,7 @@ class Start:
         self._weights.publish(
             replace(config, options=options, shares=sizes, has_given_shares=is_given, fills_shares=True)
         )
-        return apply(RunState(), events.DelayMeasured(self.measure_delay()))
+        return events.update(RunState(), delay=self.measure_delay())
 
     def measure_delay(self) -> float:
         begun = self._host.now()

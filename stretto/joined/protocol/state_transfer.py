@@ -12,7 +12,6 @@ from stretto.hooks.messages.leader import TrainingHistory
 from stretto.hooks.messages.rounds import LOOP_TENSOR, StateTensor
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined.protocol import events
-from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.plan import Plan
 from stretto.joined.protocol.ports import Bucket, Group, Script, Weights
@@ -44,7 +43,7 @@ class StateTransfer:
         senders = list(self._plan.weights or active)
         if not set(receivers).difference(senders[:1]):
             return state
-        state = apply(state, events.OptimizerStateCopied())
+        state = events.unite_optimizers(state)
         for sender in senders:
             label = self._labels[sender]
             matches = self._broadcast(label, self._script_among([sender, *receivers]))
@@ -53,7 +52,7 @@ class StateTransfer:
             if all(matches.values()):
                 return state
             break
-        return apply(state, events.DeviationFound(because(Cause.OPTIMIZER_STATE_INCOMPLETE, state.global_step)))
+        return events.deviate(state, because(Cause.OPTIMIZER_STATE_INCOMPLETE, state.global_step))
 
     def _broadcast(self, sender: int, script: Script | None) -> dict[int, bool]:
         """Return whether each script that has outlived the copy has the same kinds of state as the sender, by label."""

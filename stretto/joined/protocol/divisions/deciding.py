@@ -15,7 +15,6 @@ from stretto.hooks.shared.recipes import BATCHES, SLICES
 from stretto.hooks.shared.tiles import EXACT
 from stretto.joined.protocol import events
 from stretto.joined.protocol.divisions import measuring, step_times
-from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.policy import choice
 from stretto.joined.protocol.policy.values import LOCAL_STEPS, Candidate, DivisionDecision, Measurements, Permissions
 from stretto.joined.protocol.replicas import ReplicaState
@@ -98,7 +97,7 @@ class RoundDecider:
             has_work = len(self._statuses) > 1 and (takes_turns or can_share)
             return _update(state, takes_turns=takes_turns, calls_spares=state.use.trainer is not None and has_work)
         if config.keeps_training and state.all_reduce.blames_link:
-            state = apply(state, events.LinkRecovered())
+            state = events.clear_obstacle(state)
         use = state.use
         return _update(
             state,
@@ -158,17 +157,17 @@ class RoundDecider:
         must_wait = way == "turns" != present or (way == "alone" and len(self._active) == 1)
         if must_wait and use.trainer is None and not self._is_settled(state):
             return _update(state, needs_timing=present == "alone")
-        state = apply(state, events.DivisionDecided(decision))
+        state = events.decide_division(state, decision)
         if decision.needs_noise and (way == "alone" or use.trainer is not None):
-            state = apply(state, events.SharingUpdated(replace(state.sharing, has_paired_batches=True)))
+            state = events.update(state, sharing=replace(state.sharing, has_paired_batches=True))
         if way == "turns" != present:  # The speeds at slices say little about whole batches.
             speeds = {machine: (1 / whole, self._step) for machine, whole in use.times.whole.items()}
-            state = apply(state, events.SharingUpdated(replace(state.sharing, speeds=speeds)))
+            state = events.update(state, sharing=replace(state.sharing, speeds=speeds))
         if use.trainer is not None:
             return state if way == "alone" else _update(state, calls_spares=True, calls=use.calls + 1)
         if way == "alone":
             fastest = step_times.find_fastest(state, self._active)
-            return apply(_update(state, chosen=fastest.machine), events.LinkRecovered())
+            return events.clear_obstacle(_update(state, chosen=fastest.machine))
         return link_monitor.set_exchange(state, measured, decision.candidate)
 
     def _is_timing_due(self, state: RunState, *, is_leaving: bool) -> bool:
@@ -187,4 +186,4 @@ class RoundDecider:
 
 
 def _update(state: RunState, **changes: Any) -> RunState:
-    return apply(state, events.UseUpdated(replace(state.use, **changes)))
+    return events.update(state, use=replace(state.use, **changes))

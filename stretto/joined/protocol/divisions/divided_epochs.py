@@ -15,7 +15,6 @@ from stretto.joined.protocol.attendance import find_final
 from stretto.joined.protocol.divisions import descriptions, paces, tally
 from stretto.joined.protocol.divisions.interface import Extent, Pace, Workload
 from stretto.joined.protocol.divisions.tally import EpochTally
-from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.plan import NewSlots, Plan, commit, plan_round
 from stretto.joined.protocol.replicas import ReplicaEvent
 from stretto.joined.protocol.run_state import RunConfig, RunState
@@ -89,14 +88,15 @@ class DividedEpochs:
         last_step = participants[0].report.data.recipe.last_step
         vacant = frozenset(range(self._config.machines)) - running
         data = replace(state.data, vacant=vacant)
-        return apply(state, events.InputsCompared(inputs), events.LedgerUpdated(data), events.LastStepNamed(last_step))
+        return events.update(state, inputs=inputs, data=data, last_step=last_step)
 
     def plan(
         self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant], new: NewSlots
     ) -> Plan:
         mode = self.sync_mode(state)
         plan = plan_round(state, self._config, participants, new, aligns_rates=mode.is_managed)
-        return plan.after(events.ReplicasChanged({one.machine: ReplicaEvent.ADMITTED for one in participants}))
+        admissions = {one.machine: ReplicaEvent.ADMITTED for one in participants}
+        return plan.with_state(events.change_replicas(plan.state, admissions))
 
     def find_short(self, plan: Plan) -> dict[int, int]:
         return paces.find_short(plan, self._config)
@@ -106,7 +106,7 @@ class DividedEpochs:
         started = {m: report.initial_checksums for m, report in reports.items() if report.is_first}
         readings = {machine: report.data.reading for machine, report in reports.items()}
         data = ledger.commit(plan.state.data, readings, started, plan.weights)
-        state = apply(commit(plan, fragments, count, survivors), events.LedgerUpdated(data))
+        state = events.update(commit(plan, fragments, count, survivors), data=data)
         if self.sync_mode(state).is_managed:
             return paces.slow_down(state, self._config, plan.participants)
         return state

@@ -8,7 +8,6 @@ from collections.abc import Mapping, Sequence
 from msgspec.structs import replace
 
 from stretto.joined.protocol import events
-from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.plan import Plan
 from stretto.joined.protocol.replicas import FIRST_STEPS
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig, RunState
@@ -43,7 +42,7 @@ def set_paces(state: RunState, participants: Sequence[Participant]) -> RunState:
     for machine, steps in lengths.items():
         if machine in started:
             replicas[machine] = replace(state.of(machine), pace=1.0 if abs(longest - steps) <= 1 else steps / longest)
-    return apply(state, events.ProgressMeasured(replicas))
+    return events.note_progress(state, replicas)
 
 
 def _find_lengths(participants: Sequence[Participant]) -> dict[int, int]:
@@ -65,7 +64,7 @@ def slow_down(state: RunState, config: RunConfig, participants: Sequence[Partici
         is_slow &= any(_has_delayed(one.report.effort, other.report.effort) for other in participants)
         speed = max(fastest / seconds, 1 / MIN_INTERVAL) if is_slow and not has_data else 1.0
         machines[one.machine] = replace(machines[one.machine], speed=speed)
-    return apply(state, events.ProgressMeasured(machines))
+    return events.note_progress(state, machines)
 
 
 def _has_delayed(own: Effort, other: Effort) -> bool:

@@ -29,7 +29,6 @@ from stretto.joined.protocol.divisions.assigning import Assigner
 from stretto.joined.protocol.divisions.balancing import find_workloads
 from stretto.joined.protocol.divisions.deciding import RoundDecider
 from stretto.joined.protocol.divisions.interface import Extent, Pace, Workload
-from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.leadership import seniority
 from stretto.joined.protocol.ledger import origin_of
 from stretto.joined.protocol.machine_use import MachineUse
@@ -135,7 +134,7 @@ class SharedSteps:
         recipe = first.report.data.recipe
         sharing = replace(sharing, has_own_loop=not recipe.counts_steps)
         last_step = recipe.last_step or recipe.steps or None
-        state = apply(state, events.SharingUpdated(sharing), events.LastStepNamed(last_step))
+        state = events.update(state, sharing=sharing, last_step=last_step)
         if active:
             return RoundDecider(self._config, statuses, active).review(state)
         if _is_finished(statuses, state, state.global_step):
@@ -149,7 +148,7 @@ class SharedSteps:
             sharing = broken_cycles.drop_turns(sharing)
         is_unsliced = self._config.keeps_training and state.sharing.has_turns and self.name != BATCHES
         use = replace(state.use, takes_turns=sharing.has_turns, needs_timing=is_unsliced and state.use.trainer is None)
-        return apply(state, events.SharingUpdated(sharing), events.UseUpdated(use))
+        return events.update(state, sharing=sharing, use=use)
 
     def _count_from(self, state: RunState, first: Participant) -> RunState:
         """Begin the count of the steps with this script's."""
@@ -167,7 +166,7 @@ class SharedSteps:
             turns_since=state.sharing.turns_since,
             has_paired_batches=state.sharing.has_paired_batches,
         )
-        return apply(state, events.CountRestarted(sharing))
+        return events.restart_count(state, sharing)
 
     def plan(
         self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant], new: NewSlots
@@ -195,13 +194,11 @@ class SharedSteps:
             sharing = replace(sharing, last_full_sync=global_step)
         done = find_done(statuses)
         transitions = _find_transitions(plan, ready, assigned, done)
-        plan = plan.after(
-            events.ProgressMeasured(_reset_lags(plan.state, transitions, active)),
-            events.ReplicasChanged(transitions),
-            events.LeaderChanged(_choose_leader(state, self._config, active, assigned, done)),
-            events.SharingUpdated(sharing),
-            events.UseUpdated(self._update_use(state, sharing, ready, assigned, has_admitted=bool(admitted))),
-        )
+        after = events.note_progress(plan.state, _reset_lags(plan.state, transitions, active))
+        after = events.change_replicas(after, transitions)
+        leader = _choose_leader(state, self._config, active, assigned, done)
+        use = self._update_use(state, sharing, ready, assigned, has_admitted=bool(admitted))
+        plan = plan.with_state(events.update(after, leader=leader, sharing=sharing, use=use))
         weights = self._weigh(state, plan, sorted(active & plan.weights.keys()))
         return dataclasses.replace(
             plan,
@@ -257,7 +254,7 @@ class SharedSteps:
 
     def commit(self, plan: Plan, fragments: range, count: int, survivors: Collection[int | None]) -> RunState:
         state = commit(plan, fragments, count, survivors)
-        return apply(state, events.SharingUpdated(step_tally.settle(state, plan, survivors)))
+        return events.update(state, sharing=step_tally.settle(state, plan, survivors))
 
     def find_factor(self, state: RunState, plan: Plan) -> float:
         if self._has_local_turns(state) and self._config.options.strategy is None:

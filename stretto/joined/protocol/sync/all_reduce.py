@@ -14,7 +14,6 @@ from typing import Final
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.hooks.shared.tiles import EXACT
 from stretto.joined.protocol import events
-from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.plan import Plan, find_new_slots, matching_slots
 from stretto.joined.protocol.ports import Weights
@@ -49,14 +48,11 @@ class AllReduce:
 
     def amend(self, before: RunState, plan: Plan, statuses: Sequence[Status], slots: Iterable[Slot]) -> Plan:
         """Each round is full. It compares the weights, and takes the uncompressed mean of those that differ."""
-        plan = plan.after(*_find_deviations(plan))
+        state = _note_deviations(plan)
         contributors = (one for one in plan.participants if one.machine in plan.weights)
         if not plan.has_whole_steps and any(one.report.data.slices_unknown_loss for one in contributors):
-            plan = plan.after(events.UnknownLossSliced())
-        if any(one.report.hides_gradients for one in plan.participants):
-            plan = plan.after(events.ObstacleFound(because(Cause.HIDDEN_GRADIENTS)))
-        if plan.state.all_reduce.obstacle:
-            plan = plan.after(events.LocalStepsBegun())
+            state = events.slice_unknown_loss(state)
+        plan = plan.with_state(_give_up_if_needed(state, plan.participants))
         if (trainer := plan.state.use.trainer) in plan.weights:
             plan = dataclasses.replace(plan, weights={trainer: 1.0})
         written = dict.fromkeys(plan.weights, frozenset(slot.tensor for slot in slots))
@@ -79,7 +75,7 @@ class AllReduce:
         are_comparable = len(set(plan.written.values())) == 1 and not plan.has_whole_steps
         if len(finite) == len(norms) and (not are_comparable or min(finite) >= (1 - _DRIFT) * max(finite)):
             return plan
-        return plan.after(_blame_drift(plan.state))
+        return plan.with_state(_blame_drift(plan.state))
 
     def find_receivers(self, state: RunState, plan: Plan, statuses: Sequence[Status]) -> Collection[int]:
         if state.all_reduce.optimizers_differ:
@@ -91,7 +87,7 @@ class AllReduce:
     ) -> RunState:
         """Adam gives updates of any direction nearly equal norms, so only their exchange shows that they differ."""
         if plan.weights and not state.all_reduce.deviation and weights.drift > _DISTANCE:
-            return apply(state, _blame_drift(state))
+            return _blame_drift(state)
         return state
 
     def steps_to_next_round(self, state: RunState, plan: Plan, weights: Weights) -> int:
@@ -134,15 +130,17 @@ def may_only_compare(plan: Plan, statuses: Sequence[Status]) -> bool:
 
 def give_up_early(state: RunState, participants: Sequence[Participant]) -> RunState:
     """If no all-reduce has begun and none can, the first round is already one of local steps, and sends little."""
-    if state.round or state.all_reduce.step:
-        return state
+    return state if state.round or state.all_reduce.step else _give_up_if_needed(state, participants)
+
+
+def _give_up_if_needed(state: RunState, participants: Sequence[Participant]) -> RunState:
     if any(one.report.hides_gradients for one in participants):
-        state = apply(state, events.ObstacleFound(because(Cause.HIDDEN_GRADIENTS)))
-    return apply(state, events.LocalStepsBegun()) if state.all_reduce.obstacle else state
+        state = events.note_obstacle(state, because(Cause.HIDDEN_GRADIENTS))
+    return events.begin_local_steps(state) if state.all_reduce.obstacle else state
 
 
-def _blame_drift(state: RunState) -> events.DeviationFound:
-    return events.DeviationFound(because(Cause.WEIGHTS_DRIFTED, state.global_step), optimizers_differ=True)
+def _blame_drift(state: RunState) -> RunState:
+    return events.part_optimizers(events.deviate(state, because(Cause.WEIGHTS_DRIFTED, state.global_step)))
 
 
 def _find_common_tensors(plan: Plan) -> dict[int, frozenset[str]]:
@@ -157,15 +155,15 @@ def _find_common_tensors(plan: Plan) -> dict[int, frozenset[str]]:
     return found
 
 
-def _find_deviations(plan: Plan) -> Iterable[events.DeviationFound]:
-    if plan.admitted and not plan.weights and plan.state.restored_round != plan.state.round:
-        yield events.DeviationFound(because(Cause.OPTIMIZER_STATE_LOST), optimizers_differ=True)
+def _note_deviations(plan: Plan) -> RunState:
+    state = plan.state
+    if plan.admitted and not plan.weights and state.restored_round != state.round:
+        state = events.part_optimizers(events.deviate(state, because(Cause.OPTIMIZER_STATE_LOST)))
     for one in plan.participants:
         if one.machine not in plan.weights:
             continue
-        if plan.state.of(one.machine).follows_rates:
-            yield events.DeviationFound(because(Cause.UNEQUAL_RATES))
+        if state.of(one.machine).follows_rates:
+            state = events.deviate(state, because(Cause.UNEQUAL_RATES))
         elif one.report.deviation:
-            yield events.DeviationFound(one.report.deviation)
-    if plan.state.sharing.had_other_data:
-        yield events.DeviationFound(because(Cause.UNEQUAL_DATA))
+            state = events.deviate(state, one.report.deviation)
+    return events.deviate(state, because(Cause.UNEQUAL_DATA)) if state.sharing.had_other_data else state

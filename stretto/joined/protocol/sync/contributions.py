@@ -18,7 +18,6 @@ from typing import Final, NamedTuple, TypeAlias
 
 from stretto.errors import Disagreement
 from stretto.hooks.messages.gradients import Gradients, Proceed
-from stretto.joined.protocol.events import GradientsJudged
 from stretto.joined.protocol.sharing import AllReduceState, Suspicion
 
 Offers: TypeAlias = Mapping[int, Gradients]
@@ -43,7 +42,8 @@ class Judgment(NamedTuple):
     counted: Offers
     faulty: list[int]
     doubtful: list[int]
-    event: GradientsJudged
+    suspects: dict[int, Suspicion]
+    usual_norm: float
 
 
 def find_work(offers: Offers, state: AllReduceState) -> dict[int, Proceed]:
@@ -91,7 +91,8 @@ def judge(offers: Offers, state: AllReduceState) -> Judgment:
         counted={machine: offer for machine, offer in offers.items() if machine not in replaced},
         faulty=[machine for machine in suspects if record[machine].score >= limit],
         doubtful=[machine for machine in harmful if record[machine].score >= _DOUBTFUL],
-        event=GradientsJudged(max([state.usual_norm * _NORM_DECAY, *trusted]), record),
+        suspects=record,
+        usual_norm=max([state.usual_norm * _NORM_DECAY, *trusted]),
     )
 
 

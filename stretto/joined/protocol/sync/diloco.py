@@ -10,7 +10,6 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from stretto.core.logging import logger
 from stretto.joined.protocol import events
-from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.layout import Slot, count_weights
 from stretto.joined.protocol.plan import Plan
 from stretto.joined.protocol.ports import Weights
@@ -53,7 +52,7 @@ class DiLoCo:
         self, state: RunState, plan: Plan, statuses: Sequence[Status], weights: Weights, *, may_switch: bool
     ) -> RunState:
         if may_switch and _ends_now(state, plan):
-            return apply(state, events.LocalStepsEnded())
+            return events.end_local_steps(state)
         costs = cadence.measure(state, statuses, plan.participants, count_weights(weights.slots))
         if may_switch and weights.equalizes and not cadence.can_equalize(weights.slots, statuses, 2 * costs.step):
             weights.stop_equalizing()
@@ -70,7 +69,7 @@ class DiLoCo:
         if chosen.parts != state.cadence.parts and state.next_fragment:
             return state  # The fragments can be grouped anew only between two intervals.
         logger.debug("%s, because of %s", chosen, costs)
-        return apply(state, events.CadenceChosen(chosen))
+        return events.update(state, cadence=chosen)
 
     def steps_to_next_round(self, state: RunState, plan: Plan, weights: Weights) -> int:
         if state.cadence.is_short:

@@ -9,7 +9,6 @@ from stretto.hooks.messages.gradients import Gradients
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.hooks.shared.tiles import EXACT, Precision, Tiles
 from stretto.joined.protocol import events
-from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.policy import candidates, choice, constants, costs
 from stretto.joined.protocol.policy.values import (
@@ -56,9 +55,9 @@ class LinkMonitor:
     def begin(self, state: RunState, offers: Offers, machines: int) -> RunState:
         """Set the bits until the steps are timed. A first step warms up, so only a far too slow link changes them."""
         config = self._config()
-        state = apply(state, events.GradientsSized(count_bytes(*offers.values())))
+        state = events.note_sizes(state, count_bytes(*offers.values()))
         if bits := config.options.gradient_bits:
-            return apply(state, events.BitsChosen(bits, {}))
+            return events.choose_bits(state, bits, {})
         state = self.limit_bits(self.probe(state, machines, state.global_step), offers)
         work = UpdateWork(computing=max(1e-6, *(offer.seconds for offer in offers.values())))
         measured = Measurements(
@@ -82,8 +81,8 @@ class LinkMonitor:
         orthogonalizes = named is None and any(offer.orthogonalizes for offer in offers.values())
         least = candidates.least_bits(all_reduces, orthogonalizes=orthogonalizes)
         if named:
-            return apply(state, events.BitsChosen(max(least, named), {}))
-        return apply(state, events.BitsLimited(EXACT if self._gradients.is_in_memory else least))
+            return events.choose_bits(state, max(least, named), {})
+        return events.limit_bits(state, EXACT if self._gradients.is_in_memory else least)
 
     def probe(self, state: RunState, machines: int, step: int, weights: int = 0) -> RunState:
         """Measure the rate. A machine that trains alone offers no gradients, but its weights tell if they grow."""
@@ -91,14 +90,14 @@ class LinkMonitor:
         if not sizes or state.use.trainer is not None:
             guessed = {bits: round(weights * nbytes) for bits, nbytes in _BYTES_PER_WEIGHT.items()}
             sizes = sizes if sizes and guessed[EXACT] <= 2 * sizes[EXACT] else guessed
-            state = apply(state, events.GradientsSized(sizes))
+            state = events.note_sizes(state, sizes)
         link = ProbedLink(machines, step)
         if self._gradients.is_in_memory:
             link = ProbedLink(machines, step, constants.MEMORY_RATE / machines, overlaps=False)
         elif machines > 1 and (nbytes := state.all_reduce.sizes[EXACT]) >= _MIN_BYTES:
             link = ProbedLink(machines, step, *self._time_sums(nbytes, state.delay))
             self._gradients.note_link(state.delay, link.rate)
-        return apply(state, events.LinkProbed(link))
+        return events.note_link(state, link)
 
     def _time_sums(self, most_bytes: int, latency: float) -> tuple[float, float]:
         """Return the rate, and the seconds of the probe. It grows, since both TCP and the memory must warm up."""
@@ -120,12 +119,12 @@ class LinkMonitor:
 def set_exchange(state: RunState, measured: Measurements, chosen: Candidate) -> RunState:
     """Return the state with these bits. Local steps begin or end in a round."""
     seconds = {bits: costs.time_all_reduce(measured, bits) for bits in ALL_BITS}
-    state = apply(state, events.BitsChosen(max(chosen.bits, min(measured.sizes)), seconds))
+    state = events.choose_bits(state, max(chosen.bits, min(measured.sizes)), seconds)
     if not chosen.has_local_steps:
-        return apply(state, events.LinkRecovered()) if state.all_reduce.blames_link else state
+        return events.clear_obstacle(state) if state.all_reduce.blames_link else state
     work = measured.work[chosen.way]
     slowdown = 1 + work.all_reduces * seconds[LEAST_BITS] / work.computing
-    return apply(state, events.ObstacleFound(because(Cause.SLOW_LINK, slowdown)))
+    return events.note_obstacle(state, because(Cause.SLOW_LINK, slowdown))
 
 
 def count_bytes(*offers: Gradients) -> dict[int, int]:

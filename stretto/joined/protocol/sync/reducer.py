@@ -15,7 +15,6 @@ from stretto.hooks.shared.seeds import derive_seed
 from stretto.hooks.shared.tiles import EXACT, Precision, TileLayout
 from stretto.joined.protocol import events
 from stretto.joined.protocol.attendance import can_catch_up, find_done, is_active
-from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.machine_use import MachineUse
 from stretto.joined.protocol.ports import GradientBuffer, Group, Script
 from stretto.joined.protocol.replicas import ReplicaEvent, ReplicaState
@@ -77,10 +76,10 @@ class GradientReducer:
             state = self._link.begin(state, waiting, len(statuses))
         if self._config().may_train_alone and _should_go_apart(state, statuses, waiting):
             _answer(script, Proceed(is_reduced=False, is_alone=True))
-            return apply(state, events.UseUpdated(MachineUse(is_apart=True, is_undivided=True)))
-        if objections := self._find_objections(state, statuses, waiting):
+            return events.update(state, use=MachineUse(is_apart=True, is_undivided=True))
+        if (declined := self._note_objection(state, statuses, waiting)) is not None:
             _answer(_if_among(script, waiting), _DECLINED)
-            return apply(state, *objections)
+            return declined
 
         offers = _find_earliest(waiting)
         script = _if_among(script, offers)
@@ -95,7 +94,7 @@ class GradientReducer:
             return state
 
         if not state.round and len({offer.origin[:2] for offer in offers.values()}) > 1:
-            state = apply(state, events.DeviationFound(because(Cause.UNEQUAL_START)))
+            state = events.deviate(state, because(Cause.UNEQUAL_START))
         state = self._link.limit_bits(state, offers)
         counted = contributions.select_summands(verdict.counted)
         denominator = contributions.find_denominator(counted)
@@ -109,8 +108,7 @@ class GradientReducer:
             return state
 
         absent = state.replicas.keys() - waiting.keys() - find_done(statuses)
-        after = apply(state, verdict.event, events.ReplicasChanged(dict.fromkeys(absent, ReplicaEvent.MISSED_STEP)))
-        after = _count(after, verdict)
+        after = _count(events.change_replicas(state, dict.fromkeys(absent, ReplicaEvent.MISSED_STEP)), verdict)
         loss = sum(offer.loss for offer in counted.values()) / denominator
         needs_round = _needs_round(state, after, statuses) or _may_spoil_weights(counted)
         seed = derive_seed(senior.seed, senior.global_step, senior.ordinal)
@@ -151,12 +149,12 @@ class GradientReducer:
         """Whether the user has asked for the all-reduce, so that the run must not change to DiLoCo."""
         return self._config().options.strategy is not None
 
-    def _find_objections(self, state: RunState, statuses: Sequence[Status], waiting: Offers) -> list[events.Event]:
-        """Return why the scripts must keep their own gradients until the next round; nothing if they need not."""
+    def _note_objection(self, state: RunState, statuses: Sequence[Status], waiting: Offers) -> RunState | None:
+        """Return the new state if the scripts must keep their own gradients until the next round; else None."""
         if not (state.round or state.all_reduce.step) and state.all_reduce.obstacle:
-            return [events.LocalStepsBegun()]
+            return events.begin_local_steps(state)
         if not state.round and (not _start_alike(waiting) or any(status.report for status in statuses)):
-            return [events.DeviationFound(because(Cause.UNEQUAL_START), optimizers_differ=True)]
+            return events.part_optimizers(events.deviate(state, because(Cause.UNEQUAL_START)))
         if not _have_same_parameters(waiting):
             step = next(iter(waiting.values())).global_step
             if self._is_required:
@@ -164,15 +162,15 @@ class GradientReducer:
                     f"the optimizers of the machines train different parameters in step {step:,}, so their gradients "
                     "cannot be all-reduced; leave --strategy out"
                 )
-            return [events.ObstacleFound(because(Cause.UNEQUAL_PARAMETERS, step))]
+            return events.note_obstacle(state, because(Cause.UNEQUAL_PARAMETERS, step))
         if reason := _compare_precisions(waiting):
             if self._is_required:
                 raise Disagreement(
                     f"machine {reason.details[0]} trains in float16 with a GradScaler, and machine {reason.details[1]} "
                     "has none, so it could not skip an overflow; give them the same precision, or leave --strategy out"
                 )
-            return [events.ObstacleFound(reason)]
-        return []
+            return events.note_obstacle(state, reason)
+        return None
 
     def _reduce(self, state: RunState, machines: int, offers: Offers, script: Script | None, factor: float) -> bool:
         """Give the script the sum times ``factor``. Return False if a machine or a script has failed meanwhile."""
@@ -260,23 +258,26 @@ def _count(state: RunState, verdict: contributions.Judgment) -> RunState:
         reasons.append(because(Cause.MISMATCHED_MICRO_BATCHES, step))
     if not contributions.have_same_inputs(offers):
         reasons.append(because(Cause.UNEQUAL_INPUTS, step))
-    reduced = events.StepReduced(
+    for reason in reasons:
+        state = events.deviate(state, reason)
+    state = events.note_suspects(state, verdict.suspects, verdict.usual_norm)
+    return events.count_all_reduce(
+        _compare_choices(state, step, offers),
         step,
-        max(offer.all_reduces for offer in offers.values()),
-        contributions.find_coverage(offers),
-        max(offer.steps for offer in offers.values()),
-        all(offer.is_sent for offer in offers.values()),
+        all_reduces=max(offer.all_reduces for offer in offers.values()),
+        fraction=contributions.find_coverage(offers),
+        steps=max(offer.steps for offer in offers.values()),
+        was_early=all(offer.is_sent for offer in offers.values()),
     )
-    return apply(state, *map(events.DeviationFound, reasons), *_compare_choices(state, step, offers), reduced)
 
 
-def _compare_choices(state: RunState, step: int, offers: Offers) -> list[events.Event]:
+def _compare_choices(state: RunState, step: int, offers: Offers) -> RunState:
     # A GradScaler may have skipped a local step on one machine only. This all-reduce aligns their schedulers.
     follows_local_steps = state.all_reduce.step < step - 1
     returned = frozenset(offers) if follows_local_steps else state.sharing.returned
     if (choice := contributions.find_unequal_choice(offers, returned)) is None:
-        return []
-    return [events.DeviationFound(because(Cause.UNEQUAL_CHOICES, choice, step), is_grave=True)]
+        return state
+    return events.deviate(state, because(Cause.UNEQUAL_CHOICES, choice, step), is_grave=True)
 
 
 def _have_same_parameters(offers: Offers) -> bool:
