@@ -128,13 +128,14 @@ class DividedEpochs:
     def find_idle(self, plan: Plan) -> set[int]:
         return set()
 
-    def find_unplaced(self, state: RunState, statuses: Sequence[Status]) -> list[Status]:
-        return []
-
-    def find_early_ends(self, state: RunState, statuses: Sequence[Status]) -> list[Status]:
+    def list_warnings(self, state: RunState, statuses: Sequence[Status]) -> list[str]:
         finished = (s for s in statuses if s.state == "finished" and s.machine != state.leader)
-        last_round = state.of(state.leader).round
-        return [s for s in finished if 0 < state.of(s.machine).round < last_round and not _is_trained(s, state)]
+        return [
+            f"the script of machine {s.name} has ended early, after step {s.global_step:,}. The others "
+            "go on without its shard of the data"
+            for s in finished
+            if 0 < state.of(s.machine).round < state.of(state.leader).round and not _is_trained(s, state)
+        ]
 
     def predict_workload(self, recipe: Recipe) -> Workload | None:
         return None

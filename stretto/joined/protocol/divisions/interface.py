@@ -131,11 +131,8 @@ class Division(Protocol):
     def find_idle(self, plan: Plan) -> set[int]:
         """Return the machines whose scripts have come to this round without work, as while they fast-forward."""
 
-    def find_unplaced(self, state: RunState, statuses: Sequence[Status]) -> list[Status]:
-        """Return the scripts that get no work because their step is not known."""
-
-    def find_early_ends(self, state: RunState, statuses: Sequence[Status]) -> list[Status]:
-        """Return the finished scripts that have left work which no other one will do."""
+    def list_warnings(self, state: RunState, statuses: Sequence[Status]) -> list[str]:
+        """Return a line for each script that cannot get work, or has left work which no other one will do."""
 
     def predict_workload(self, recipe: Recipe) -> Workload | None:
         """Return how much of a step the busiest machine would compute; None if each makes whole steps."""

@@ -311,12 +311,13 @@ class SharedSteps:
     def find_idle(self, plan: Plan) -> set[int]:
         return {one.machine for one in plan.participants} - plan.weights.keys()
 
-    def find_unplaced(self, state: RunState, statuses: Sequence[Status]) -> list[Status]:
-        reports = ((s, s.report) for s in statuses if s.report and not s.report.finished_process)
-        return [s for s, report in reports if not can_catch_up(report, s.global_step, state)]
-
-    def find_early_ends(self, state: RunState, statuses: Sequence[Status]) -> list[Status]:
-        return []
+    def list_warnings(self, state: RunState, statuses: Sequence[Status]) -> list[str]:
+        return [
+            f"the script of machine {s.name} cannot catch up, because it has loaded weights without the state "
+            "of their optimizer, which tells the step. It trains only if no other script is left"
+            for s in statuses
+            if s.report and not s.report.finished_process and not can_catch_up(s.report, s.global_step, state)
+        ]
 
     def predict_workload(self, recipe: Recipe) -> Workload | None:
         return Workload(*find_workloads(recipe, self.name, self._config.machines))

@@ -78,17 +78,8 @@ class Notices:
                 f"the script of machine {status.name} has been stalled for {status.quiet_seconds:.0f} s, so the others "
                 f"go on without it. It may return until {attendance.LAST_PATIENCE_SECONDS:g} s after their end"
             )
-        division = division_of(config)
-        for status in division.find_unplaced(state, statuses):
-            self._say_once(
-                f"the script of machine {status.name} cannot catch up, because it has loaded weights without the state "
-                "of their optimizer, which tells the step. It trains only if no other script is left"
-            )
-        for status in division.find_early_ends(state, statuses):
-            self._say_once(
-                f"the script of machine {status.name} has ended early, after step {status.global_step:,}. The others "
-                "go on without its shard of the data"
-            )
+        for warning in division_of(config).list_warnings(state, statuses):
+            self._say_once(warning)
 
     def _name_changes(
         self, before: Mapping[int, Status], now: Mapping[int, Status], state: RunState, config: RunConfig
