@@ -8,7 +8,6 @@ scripts wait for no further gather. If any offer is late or too long, the next s
 from __future__ import annotations
 
 import zlib
-from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -23,40 +22,33 @@ _PATIENCE_SECONDS: Final = 1.0
 """For the final offer. The script may go on with another backward pass."""
 
 
-class EarlySum:
-    """One such sum. ``script`` is None unless it has made an early offer.
+def run(
+    gradients: GradientBuffer, script: Script | None, tiles: tuple[TileLayout, ...], precision: Precision, machines: int
+) -> tuple[list[int] | None, dict[int, Gradients]]:
+    """Return where the sum is, or None unless it is complete, and the final offers that have come with it, by machine.
 
-    Attributes:
-        offsets: where the sum is; None unless it is complete.
-        final_offers: by machine, those that have come with it.
+    All machines call it together. ``script`` is None unless it has made an early offer.
     """
+    is_released = False
 
-    def __init__(self, script: Script | None, tiles: Sequence[TileLayout]) -> None:
-        self._script = script
-        self._tiles = tuple(tiles)
-        self._is_released = False
-        self.offsets: list[int] | None = None
-        self.final_offers: dict[int, Gradients] = {}
-
-    def run(self, gradients: GradientBuffer, precision: Precision, machines: int) -> None:
-        """All machines call it together."""
-        found = gradients.all_reduce(self._script, self._tiles, precision, machines, self._fetch_offer)
-        if not self._is_released:
-            release(self._script)
-        if found is not None:
-            self.offsets = found.offsets
-            offers = (decode_msgpack(zlib.decompress(raw), tuple[int, Gradients]) for raw in found.attachments)
-            self.final_offers = {machine: replace(offer, tiles=self._tiles) for machine, offer in offers}
-
-    def _fetch_offer(self) -> bytes:
-        if (script := self._script) is None:
+    def fetch_offer() -> bytes:
+        nonlocal is_released
+        if script is None:
             return b""
         release(script)
         script.wait(_PATIENCE_SECONDS)
-        self._is_released = True
-        if (offer := script.gradients) is None or offer.is_early or offer.tiles != self._tiles:
+        is_released = True
+        if (offer := script.gradients) is None or offer.is_early or offer.tiles != tiles:
             return b""
         return zlib.compress(msgspec.msgpack.encode((script.machine, replace(offer, tiles=()))))
+
+    found = gradients.all_reduce(script, tiles, precision, machines, fetch_offer)
+    if not is_released:
+        release(script)
+    if found is None:
+        return None, {}
+    offers = (decode_msgpack(zlib.decompress(raw), tuple[int, Gradients]) for raw in found.attachments)
+    return found.offsets, {machine: replace(offer, tiles=tiles) for machine, offer in offers}
 
 
 def release(script: Script | None) -> None:

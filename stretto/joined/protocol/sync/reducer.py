@@ -22,7 +22,6 @@ from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Status
 from stretto.joined.protocol.sync import contributions, early_sums
 from stretto.joined.protocol.sync.contributions import Offers
-from stretto.joined.protocol.sync.early_sums import EarlySum
 from stretto.joined.protocol.sync.link_monitor import LinkMonitor
 
 _NEARLY_EQUAL: Final = 1e-6
@@ -45,8 +44,8 @@ class GradientReducer:
         link: LinkMonitor,
         dismiss: Callable[[int, Reason], None],
     ) -> None:
-        self._early: dict[object, EarlySum] = {}
-        """The latest early sum, by what it is a sum of."""
+        self._early: dict[object, list[int]] = {}
+        """Where the latest early sum is, by what it is a sum of."""
         self._link = link
         self._dismiss = dismiss
         self._group = group
@@ -176,7 +175,7 @@ class GradientReducer:
         """Give the script the sum times ``factor``. Return False if a machine or a script has failed meanwhile."""
         early = self._early.get(_identify(state, offers)) if all(x.is_sent for x in offers.values()) else None
         self._early = {}
-        if (offsets := (early and early.offsets) or self._sum(state, machines, offers, script)) is None:
+        if (offsets := early or self._sum(state, machines, offers, script)) is None:
             return False
         if script is not None:
             self._gradients.hand_out(script, offsets, _find_precision(state, offers), factor)
@@ -196,15 +195,13 @@ class GradientReducer:
         if not is_whole or self._link.must_begin(state, waiting, len(statuses)):
             early_sums.release(script)
             return None
-        early = EarlySum(script, _find_tiles(waiting))
-        early.run(self._gradients, _find_precision(state, waiting), len(statuses))
-        if early.offsets is not None:
-            self._early[_identify(state, waiting)] = early
-        if early.final_offers.keys() != waiting.keys():
+        precision = _find_precision(state, waiting)
+        offsets, final = early_sums.run(self._gradients, script, _find_tiles(waiting), precision, len(statuses))
+        if offsets is not None:
+            self._early[_identify(state, waiting)] = offsets
+        if final.keys() != waiting.keys():
             return None
-        return [
-            structs.replace(s, gradients=early.final_offers[s.machine]) if s.machine in waiting else s for s in statuses
-        ]
+        return [structs.replace(s, gradients=final[s.machine]) if s.machine in waiting else s for s in statuses]
 
     def _sum(self, state: RunState, machines: int, offers: Offers, script: Script | None) -> list[int] | None:
         precision = _find_precision(state, offers)
