@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Sequence
-from dataclasses import replace
 from statistics import fmean
 from typing import Final
 
-from stretto.hooks.settings import Options
 from stretto.joined.protocol import shares
 from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.run_state import RunConfig
@@ -64,16 +62,12 @@ def advise_shares(speeds: Sequence[float]) -> str:
     return f"Next time use --share {sizes}; with an invitation, give each machine its own value"
 
 
-def advise_last_step(config: RunConfig, step: int) -> Options:
-    """Return the options of the same run with a named last step. ``--steps`` alone would divide the epochs."""
-    return replace(config.options, last_step=step, divide=division_of(config).option)
-
-
-def spell_options(options: Options) -> str:
-    """Return all of these options as the command line has them."""
+def advise_last_step(config: RunConfig, step: int) -> str:
+    """Spell the options of the same run with a named last step. ``--steps`` alone would divide the epochs."""
+    options = config.options
     values = {
-        "--steps": options.last_step,
-        "--divide": options.divide,
+        "--steps": step,
+        "--divide": division_of(config).option,
         "--strategy": options.strategy,
         "--data": None if options.data == "auto" else options.data,
         "--lr-factor": options.lr_factor,

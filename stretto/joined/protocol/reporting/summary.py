@@ -8,7 +8,7 @@ from stretto.core.user_messages import Detail
 from stretto.joined.protocol.attendance import find_final, has_ended_early, reach
 from stretto.joined.protocol.divisions import division_of, sync_mode_of
 from stretto.joined.protocol.ledger import Shard
-from stretto.joined.protocol.reporting.advice import advise_last_step, spell_options
+from stretto.joined.protocol.reporting.advice import advise_last_step
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Status
 
@@ -121,8 +121,7 @@ def _explain(final: Status, others: Sequence[Status], config: RunConfig) -> str:
     """Say why these finished scripts are not known to have the final model."""
     last_step = config.options.last_step
     if not final.has_shared_weights and last_step is None:
-        options = advise_last_step(config, final.global_step)
-        return f"to exchange weights in the last step, name it: {spell_options(options)}"
+        return f"to exchange weights in the last step, name it: {advise_last_step(config, final.global_step)}"
     if not final.has_shared_weights and last_step != final.global_step:
         return f"the script has ended in step {final.global_step}, not in step {last_step}, and so without an exchange"
     if not (different := [status for status in others if status.checksum and final.checksum]):
