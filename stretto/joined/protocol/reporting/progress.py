@@ -39,13 +39,6 @@ _MANY_MACHINES: Final = 8
 _LAST_ROUNDS: Final = 32
 _LAST_PART: Final = 0.1
 _AWAY: Final = ("absent", "lost", "failed", "starting", "catching up")
-_STATES: Final[Mapping[str, MachineState]] = {
-    "spare": "spare",
-    "starting": "starting",
-    "ending": "ending",
-    "finished": "finished",
-    "failed": "failed",
-}
 
 
 class _RoundEnd(NamedTuple):
@@ -347,7 +340,7 @@ def _update(row: MachineRow, status: Status | None, state: RunState, division: D
     if running == "training" and state.sharing.assignments and not is_active(status, state):
         running = "spare" if state.of(row.number).state is ReplicaState.SPARE else "catching up"
     row = replace(row, label=status.label, host=status.host, step=status.global_step)
-    row = replace(row, state=_STATES.get(status.state, running))
+    row = replace(row, state=running if status.state in ("stepping", "waiting") else status.state)
     if (report := status.report) is None or not _is_timed(report):
         return row
     effort = report.effort
