@@ -15,10 +15,10 @@ from stretto.cli._machine_table import show_machines
 from stretto.cli.status import _show_training
 from stretto.cli.watch import _show, screen
 from stretto.joined.protocol.ledger import Mark
-from stretto.joined.protocol.reporting.losses import mean_loss
+from stretto.joined.protocol.reporting.history import Traffic
 from stretto.joined.protocol.reporting.notices import Notices
+from stretto.joined.protocol.reporting.progress import mean_loss
 from stretto.joined.protocol.reporting.summary import describe_end
-from stretto.joined.protocol.reporting.traffic import Traffic
 from stretto.joined.protocol.status import Report, Status
 from stretto.launch.hosts.client import Contact
 from stretto.monitoring import Run

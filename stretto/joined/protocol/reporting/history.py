@@ -3,15 +3,42 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from stretto.joined.protocol.reporting.traffic import Traffic
+from stretto.joined.protocol.status import Status
 from stretto.monitoring.overview import Overview
 
 _KEPT_ROWS = 600
 _MIN_OVERVIEWS = 16
+_SPARES = -1
+
+
+class Traffic(Struct, frozen=True):
+    """The bytes that the machines send, for which providers charge.
+
+    ``sent``: by shard of the data, whoever has had it. ``counters``: what each agent has reported last, by label.
+    """
+
+    sent: dict[int, int] = {}
+    counters: dict[int, int] = {}
+
+    @property
+    def total(self) -> int:
+        return sum(self.sent.values())
+
+    def after(self, statuses: Sequence[Status]) -> Traffic:
+        """A machine that has started again counts from 0. Imitated machines have no network between them."""
+        sent = dict(self.sent)
+        counters = dict(self.counters)
+        for status in (status for status in statuses if status.host):
+            before = counters.get(status.label, 0)
+            share = _SPARES if status.machine is None else status.machine
+            sent[share] = sent.get(share, 0) + status.sent - (before if status.sent >= before else 0)
+            counters[status.label] = status.sent
+        return Traffic(sent, counters)
 
 
 class History(Struct, kw_only=True):

@@ -17,15 +17,14 @@ from stretto.joined.protocol.policy.costs import find_efficiency
 from stretto.joined.protocol.replicas import ReplicaState
 from stretto.joined.protocol.reporting.advice import advise
 from stretto.joined.protocol.reporting.history import History
-from stretto.joined.protocol.reporting.losses import find_evaluation, is_finite, mean_loss
 from stretto.joined.protocol.reporting.spares import advise_sharing, spell_seconds
 from stretto.joined.protocol.reporting.sync_modes import describe_model, judge_model
-from stretto.joined.protocol.reporting.traffic import HourlyRate
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Effort, Report, Status
 from stretto.monitoring.overview import Evaluation, MachineRow, MachineState, Overview
 
 _RECENT_SECONDS: Final = 60.0
+_RECENT_TRAFFIC_SECONDS: Final = 600.0
 _MEASURED_SECONDS: Final = 5.0
 """A shorter training says too little for an estimate or for advice."""
 _FIRST_LINE_SECONDS: Final = 60.0
@@ -38,6 +37,7 @@ _MANY_MACHINES: Final = 8
 # The last loss is the mean of at most so many rounds, in this part of the steps.
 _LAST_ROUNDS: Final = 32
 _LAST_PART: Final = 0.1
+_LARGEST_LOSS: Final = 1e300
 _AWAY: Final = ("absent", "lost", "failed", "starting", "catching up")
 
 
@@ -48,6 +48,25 @@ class _RoundEnd(NamedTuple):
     step: int
     epoch: float | None
     work: int
+
+
+class _HourlyRate:
+    """How much a total would grow in an hour, at the pace of the last ten minutes."""
+
+    def __init__(self) -> None:
+        self._totals = deque[tuple[float, int]]()
+
+    def add(self, now: float, total: int) -> None:
+        self._totals.append((now, total))
+        while len(self._totals) > 2 and self._totals[1][0] < now - _RECENT_TRAFFIC_SECONDS:
+            self._totals.popleft()
+
+    def estimate(self) -> float | None:
+        if not self._totals:
+            return None
+        (begun, first) = self._totals[0]
+        (now, last) = self._totals[-1]
+        return 3600 * (last - first) / (now - begun) if now - begun >= _MEASURED_SECONDS else None
 
 
 class Progress:
@@ -77,7 +96,7 @@ class Progress:
         self._idle = deque[float](maxlen=2)
         """The seconds without steps in the last rounds. In one of them, the machines wait for one that is lost."""
         self._history = History()
-        self._hourly = HourlyRate()
+        self._hourly = _HourlyRate()
         self._advice_for_sharing = ""
         self.advice_for_speed = ""
         """At the end, what would have helped if the speedup is poor."""
@@ -93,7 +112,7 @@ class Progress:
         self._history = recalled.shifted(self._now())
         self._efforts = {}
         self._round_ends.clear()
-        self._hourly = HourlyRate()
+        self._hourly = _HourlyRate()
         for time, overview in recalled.overviews:
             self._rows = {row.number: row for row in overview.machines}
             self._rate = overview.rate
@@ -105,7 +124,7 @@ class Progress:
         traffic = self._history.traffic = self._history.traffic.after(statuses)
         if state.round:  # (the first weights travel only once)
             self._hourly.add(self._gathered_at, traffic.total)
-        self._evaluation = find_evaluation(statuses, state, self._evaluation)
+        self._evaluation = _find_evaluation(statuses, state, self._evaluation)
         present = {status.machine: status for status in statuses}
         division = division_of(config)
         for number in range(config.machines):
@@ -219,7 +238,7 @@ class Progress:
             unit=extent.unit,
             trained=extent.trained,
             loss=mean_loss(self._losses),
-            has_nonfinite_loss=not all(is_finite(one.loss) for one in self._losses),
+            has_nonfinite_loss=not all(_is_finite(one.loss) for one in self._losses),
             evaluation=self._evaluation,
             fidelity=judge_model(state, config) if state.round else None,
             fidelity_reason=describe_model(state, config) if state.round else "",
@@ -350,3 +369,24 @@ def _update(row: MachineRow, status: Status | None, state: RunState, division: D
 
 def _is_timed(report: Report) -> bool:
     return not report.is_first and bool(report.step_seconds and report.effort.working)
+
+
+def _is_finite(loss: float | None) -> bool:
+    return loss is not None and abs(loss) < _LARGEST_LOSS
+
+
+def mean_loss(reports: Sequence[Report]) -> float | None:
+    """Each report counts by the work that it covers. Those without a finite loss are left out."""
+    finite = [one for one in reports if _is_finite(one.loss)]
+    weight = sum(one.loss_weight for one in finite)
+    return sum((one.loss or 0.0) * one.loss_weight for one in finite) / weight if weight else None
+
+
+def _find_evaluation(statuses: Sequence[Status], state: RunState, known: Evaluation | None) -> Evaluation | None:
+    """Return the latest evaluation of a leader. A new leader may have missed the ``known`` one."""
+    found = next((status.evaluation for status in statuses if status.machine == state.leader), None)
+    if found is None:
+        return known
+    step = state.of(state.leader).in_run(found[0])
+    is_new = known is None or step > known.step
+    return Evaluation(step, found[1] if _is_finite(found[1]) else None) if is_new else known
