@@ -17,12 +17,11 @@ from stretto.joined.protocol.attendance import is_current
 from stretto.joined.protocol.divisions import can_share_steps, division_of
 from stretto.joined.protocol.machine_use import MachineUse
 from stretto.joined.protocol.plan import Plan
+from stretto.joined.protocol.reporting import choices
 from stretto.joined.protocol.reporting.advice import advise_shares
 from stretto.joined.protocol.reporting.first_lines import describe_start, find_first_deviation
 from stretto.joined.protocol.reporting.reasons import explain
-from stretto.joined.protocol.reporting.spares import advise_sharing, describe_call, describe_choice
 from stretto.joined.protocol.reporting.sync_modes import describe_sync_mode
-from stretto.joined.protocol.reporting.turns import describe_end_of_turns, describe_turns
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig, RunState
 from stretto.joined.protocol.status import Participant, Status
 
@@ -244,21 +243,22 @@ class Notices:
             data = plan.participants[0].report.data
             machines = len(self._present or ())
             obstacle = None if use.decision.otherwise else _find_obstacle(data, config)
-            line = describe_choice(self._name(use.trainer), plan.state.global_step, machines, use.decision, obstacle)
-            advice = advise_sharing(data, config, use.decision)
+            trainer = self._name(use.trainer)
+            line = choices.describe_choice(trainer, plan.state.global_step, machines, use.decision, obstacle)
+            advice = choices.advise_sharing(data, config, use.decision)
             has_advice = machines > 1 and plan.state.sharing.turns_since is None
             self._say(f"{line}. {advice}" if has_advice else line)
         elif use.calls_spares and not self._use.calls_spares:
             self._say(
                 "the spares start their scripts, to take turns"
                 if use.takes_turns or config.options.divide == "turns"
-                else describe_call(use.decision)
+                else choices.describe_call(use.decision)
             )
         elif may_name_turns and plan.state.sharing.has_turns and not self._has_named_turns:
             self._start = None
-            self._say(describe_turns(plan.state))
+            self._say(choices.describe_turns(plan.state))
         elif before.sharing.has_turns and not use.takes_turns and len(plan.weights) > 1:
-            self._say(describe_end_of_turns(plan.state, plan.participants))
+            self._say(choices.describe_end_of_turns(plan.state, plan.participants))
         elif use.trainer is None and _has_divided(plan.state, config):
             self._say_start(plan, config)
         if plan.state.sharing.has_turns and (harm := plan.participants[0].report.data.turn_harm):

@@ -16,8 +16,8 @@ from stretto.joined.protocol.divisions import Division, division_of, sync_mode_o
 from stretto.joined.protocol.policy.costs import find_efficiency
 from stretto.joined.protocol.replicas import ReplicaState
 from stretto.joined.protocol.reporting.advice import advise
+from stretto.joined.protocol.reporting.choices import advise_sharing, spell_seconds
 from stretto.joined.protocol.reporting.history import History
-from stretto.joined.protocol.reporting.spares import advise_sharing, spell_seconds
 from stretto.joined.protocol.reporting.sync_modes import describe_model, judge_model
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Effort, Report, Status
