@@ -66,10 +66,8 @@ class Machine:
         is_stopping: set when a signal has asked the command to end.
     """
 
-    def __init__(
-        self, host: Host, group: Group, gradients: GradientBuffer, weights: Weights, disk: Disk | None = None
-    ) -> None:
-        self._disk = disk or Disk()
+    def __init__(self, host: Host, group: Group, gradients: GradientBuffer, weights: Weights, disk: Disk) -> None:
+        self._disk = disk
         self._share: int | None = None
         """The number of this machine in the run, also while its command has yet to start."""
         self._host = host
