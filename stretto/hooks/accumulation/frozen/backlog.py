@@ -14,10 +14,10 @@ from ...calls.tape import RecordedCall
 from ...calls.trees import leaves, map_leaves
 from ...shared.errors import UsageError
 from ...shared.unrecorded import unrecorded
-from ..examples import make_template
+from ..examples import Examples, make_template
 from ..forward_state import ForwardState
 from ..switches import Switches
-from .forecasts import Forecast, Forecasts
+from .forecasts import Forecast
 from .promises import Promise, Ticket, disguised, find_promises, fulfill, make_promise, maker_of, ticket_of
 from .weights import WeightMark
 
@@ -61,9 +61,9 @@ class Backlog:
         was_learning: whether it was computed only for lack of an example.
     """
 
-    def __init__(self, state: ForwardState, forecasts: Forecasts) -> None:
+    def __init__(self, state: ForwardState, examples: Examples) -> None:
         self._state = state
-        self._forecasts = forecasts
+        self._examples = examples
         self._calls: list[WaitingCall] = []
         self._is_sealed = False
         self._has_told_shape = False
@@ -84,10 +84,10 @@ class Backlog:
         if self._state.is_busy or not self._admits(call):
             fulfill(promises)
             return call.make()
-        if (forecast := self._forecasts.find(call)).shapes is not None:
+        if (forecast := Forecast(call, self._examples)).shapes is not None:
             return self.defer(call, forecast)
         fulfill(promises)
-        result, self.was_learning = self._forecasts.make(call, forecast)
+        result, self.was_learning = forecast.make_call()
         return result
 
     def _admits(self, call: Call) -> bool:

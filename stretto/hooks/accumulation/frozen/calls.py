@@ -14,10 +14,11 @@ from ...calls.outputs import is_cache
 from ...calls.trees import leaves
 from ...shared.errors import UsageError
 from ...shared.torch_internals import has_hooks, walk_modules
+from ..examples import Examples
 from ..forward_state import ForwardState
 from .backlog import Backlog, WaitingCall
 from .candidate import Candidate
-from .forecasts import Forecasts
+from .forecasts import Forecast
 from .promises import fulfill
 
 _MOST_CALLS: Final = 16
@@ -37,7 +38,7 @@ class FrozenCalls:
         self._state = state
         self._may_skip = may_skip
         self._say = say
-        self._forecasts = Forecasts()
+        self._examples = Examples()  # Of the frozen modules, and of what the script does with their outputs.
         self._candidates = WeakKeyDictionary[nn.Module, Candidate]()
         self._ages = WeakKeyDictionary[Backlog, int]()
         self._has_new_passes = False
@@ -63,15 +64,15 @@ class FrozenCalls:
             candidate.refuse("it has hooks, through which the script may get its features")
         if not candidate.is_watched:
             return make_now(call)
-        forecast = self._forecasts.find(call)
+        forecast = Forecast(call, self._examples)
         if may_skip and candidate.is_approved and self._state.may_defer():
-            backlog = self._backlog = self._backlog or Backlog(self._state, self._forecasts)
+            backlog = self._backlog = self._backlog or Backlog(self._state, self._examples)
             self._ages[backlog] = 0
             self._was_deferred[candidate] = forecast.shapes is not None
             if forecast.shapes is not None and not backlog.is_computed:
                 return backlog.defer(call, forecast)
         fulfill(call.leaves)
-        result, can_wait = self._forecasts.make(call, forecast)
+        result, can_wait = forecast.make_call()
         if any(map(is_cache, leaves(result))):  # An evaluation may generate text with it.
             candidate.refuse("it returns a cache. Passing use_cache=False would save that time")
         elif not can_wait:

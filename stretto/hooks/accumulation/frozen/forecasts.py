@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import torch
 from torch import Tensor
@@ -20,44 +20,33 @@ from .promises import disguised
 _MOVES: Final = ("to", "cpu", "cuda")
 
 
-class Forecast(NamedTuple):
-    """What a call will return. It can be deferred if its ``shapes`` are known."""
+class Forecast:
+    """What a call will return, by the ``examples`` of earlier ones. It can be deferred if its ``shapes`` are known."""
 
-    key: int
-    sizes: list[int] | None
-    switches: Switches
-    example: Outputs | None
-    shapes: list[Shape] | None
-
-
-class Forecasts:
-    """The examples of the frozen modules, and of what the script does with their outputs."""
-
-    def __init__(self) -> None:
-        self._examples = Examples()
-
-    def find(self, call: Call) -> Forecast:
-        switches = Switches(call.module)
+    def __init__(self, call: Call, examples: Examples) -> None:
+        self._call = call
+        self._examples = examples
+        self.switches = Switches(call.module)
         with disguised(call.leaves):
             rates = (bool(x) for x in call.leaves if type(x) is float)  # A dropout of zero draws nothing.
-            key = hash((call.find_signature(), switches.digest(), *rates))
-            sizes = call.find_sizes()
-        if (example := self._examples.find(key, sizes, is_module=call.module is not None)) is None:
-            return Forecast(key, sizes, switches, None, None)
-        shapes = [shape for shape in example.rules.predict(sizes) if shape is not None]
-        return Forecast(key, sizes, switches, example, shapes if len(shapes) == len(example.tensors) else None)
+            self._key = hash((call.find_signature(), self.switches.digest(), *rates))
+            self._sizes = call.find_sizes()
+        self.example = examples.find(self._key, self._sizes, is_module=call.module is not None)
+        shapes: list[Any] = [None] if self.example is None else self.example.rules.predict(self._sizes)
+        self.shapes: list[Shape] | None = None if None in shapes else shapes
 
-    def make(self, call: Call, forecast: Forecast) -> tuple[Any, bool]:
+    def make_call(self) -> tuple[Any, bool]:
         """Return the result of a call without promises, and whether such a call can wait."""
-        before = _read_state(call) if forecast.example is None else None
+        call = self._call
+        before = _read_state(call) if self.example is None else None
         result = call.make()
         produced = result if call.target is None else call.target
-        if forecast.sizes is None or not can_imitate(produced):
+        if self._sizes is None or not can_imitate(produced):
             return result, False
         can_wait = not any(x.requires_grad for x in list_tensors(produced))
         if can_wait and before is not None:
             can_wait = before == _read_state(call) and _has_fixed_shapes(call)
-        self._examples.learn(forecast.key, Outputs(forecast.sizes, produced, lambda _: None), is_pure=can_wait)
+        self._examples.learn(self._key, Outputs(self._sizes, produced, lambda _: None), is_pure=can_wait)
         return result, can_wait
 
 
