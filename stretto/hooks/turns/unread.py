@@ -70,6 +70,3 @@ class UnreadOutputs:
             while self._tickets:
                 number, ticket = self._tickets.pop()
                 ticket.redeem(values[number].detach().requires_grad_(values[number].requires_grad).clone())
-
-    def seal(self) -> None:
-        """No call is deferred behind these promises."""

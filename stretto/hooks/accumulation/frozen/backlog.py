@@ -65,7 +65,6 @@ class Backlog:
         self._state = state
         self._examples = examples
         self._calls: list[WaitingCall] = []
-        self._is_sealed = False
         self._has_told_shape = False
         self.is_computed = False
         self.was_learning = False
@@ -93,7 +92,8 @@ class Backlog:
     def _admits(self, call: Call) -> bool:
         if call.target is not None:  # A method such as ``squeeze_()`` would change the shape.
             is_operator = call.name.startswith("__i") or call.name in ("add_", "sub_", "mul_", "div_")
-            if self._is_sealed or type(call.target) is not Promise or not is_operator:
+            is_watched = any(ticket.is_watched for waiting in self._calls for ticket in waiting.outputs)
+            if is_watched or type(call.target) is not Promise or not is_operator:
                 return False
         are_small = all(type(x) is Promise or x.numel() <= _MOST_COPIED for x in call.other_tensors)
         return are_small and len(self._calls) < _MOST_CALLS
@@ -110,10 +110,6 @@ class Backlog:
             ]
         waiting.outputs = [*map(ticket_of, promises)]
         return forecast.example.fill(promises)
-
-    def seal(self) -> None:
-        """A micro-batch has recorded a promise, and must notice if the script writes into it."""
-        self._is_sealed = True
 
     @unrecorded
     def compute(self) -> None:

@@ -30,8 +30,6 @@ class Maker(Protocol):
 
     def compute(self) -> None: ...
 
-    def seal(self) -> None: ...
-
 
 class Promise(Tensor):
     """The class that such a tensor has until then."""
@@ -62,6 +60,7 @@ class Ticket:
         self.find_tensor = ref(x)
         self.shape = x.shape
         self.writes = 0  # Those that its value came with.
+        self.is_watched = False  # Whether a micro-batch has recorded it, and must notice if the script writes into it.
 
     def redeem(self, value: Tensor) -> None:
         if (x := self.find_tensor()) is not None:
@@ -116,6 +115,6 @@ def watch_writes(held: Held) -> Callable[[], bool]:
     if type(x := held.tensor) is not Promise:
         writes = count_writes(x)
         return lambda: count_writes(held.tensor) == writes
-    maker_of(x).seal()
     ticket = ticket_of(x)
+    ticket.is_watched = True
     return lambda: type(held.tensor) is Promise or count_writes(held.tensor) == ticket.writes
