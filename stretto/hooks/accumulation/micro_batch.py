@@ -155,8 +155,8 @@ class MicroBatch:
         parking = None if self._tape is None else self._state.parking
         entry = Entry(call, key, lineage, self._state.draws.find_start(key), parking)
         if example is not None and self.is_deferred:
-            return self._defer(call, key, entry, example, sizes)
-        return self._make(call, key, entry, is_known=example is not None)
+            return self._defer(call, entry, example, sizes)
+        return self._make(call, entry, is_known=example is not None)
 
     def _check(self, call: Call) -> None:
         """Look for what the recorded calls would not reproduce."""
@@ -179,32 +179,32 @@ class MicroBatch:
             self._slots.append(slot)
             track(total, self, slot)
 
-    def _defer(self, call: Call, key: int, entry: Entry, example: Outputs, sizes: list[int] | None) -> Any:
-        self._state.draws.advance(key, entry.generator_state)
+    def _defer(self, call: Call, entry: Entry, example: Outputs, sizes: list[int] | None) -> Any:
+        self._state.draws.advance(entry.key, entry.generator_state)
         entry.examples = example.tensors
         shapes = example.rules.predict(sizes)
         if call.name == "sum" and sizes:
             entry.examples = [scale(one, max(sizes) / max([1, *example.sizes])) for one in entry.examples]
         if call.target is not None:
-            self._note_results(key, entry, [call.target])
+            self._note_results(entry, [call.target])
             entry.outputs[0].shape = shapes[0]
             return None if call.name == "__setitem__" else call.target
         tensors = [imitate(one, shape) for one, shape in zip(entry.examples, shapes, strict=True)]
         result = example.fill(tensors)
-        self._note_results(key, entry, tensors)
+        self._note_results(entry, tensors)
         for slot, shape, one in zip(entry.outputs, shapes, entry.examples, strict=True):
             slot.shape = shape
             if self.has_backward and shape == () and slot.may_estimate:
                 _settle(slot, estimate(one))
         return result
 
-    def _make(self, call: Call, key: int, entry: Entry, *, is_known: bool) -> Any:
+    def _make(self, call: Call, entry: Entry, *, is_known: bool) -> Any:
         fulfill(call.leaves)
         sizes = call.find_sizes() or []
         if not is_known:
             self._check_for_bypass(call)
         with released(call.tracked), self._state.busy():
-            result, entry.is_pure = self._make_watched(call, key, entry, is_known=is_known)
+            result, entry.is_pure = self._make_watched(call, entry, is_known=is_known)
             produced = result if call.target is None else call.target
             if not can_imitate(produced):
                 self._require(_explain_read(call, has_backward=self.has_backward))
@@ -213,13 +213,15 @@ class MicroBatch:
                 result = produced = _separate(result, call.leaves)
             tensors = list(filter(is_plain, leaves(produced)))
             outputs = Outputs(sizes, produced, keep_number)
-            lesson = partial(self._state.examples.learn, key, outputs, is_pure=bool(entry.is_pure))
-        self._note_results(key, entry, tensors)
+            lesson = partial(self._state.examples.learn, entry.key, outputs, is_pure=bool(entry.is_pure))
+        self._note_results(entry, tensors)
         with released(tensors):
             for slot, x in zip(entry.outputs, tensors, strict=True):
                 slot.shape = tuple(x.shape)
                 slot.requires_grad = x.requires_grad
-            if call.module is not None and self._state.examples.has_seen(key):  # (not the graphs of an evaluation)
+            if call.module is not None and self._state.examples.has_seen(
+                entry.key
+            ):  # (not the graphs of an evaluation)
                 self._model_outputs += [x.grad_fn for x in tensors]
         if not self.has_backward:
             self._lessons.append((None if call.module is None else entry.lineage, lesson))
@@ -231,11 +233,11 @@ class MicroBatch:
                 self._require(f"the script passes the model's outputs to {call.name}")
         return result
 
-    def _make_watched(self, call: Call, key: int, entry: Entry, *, is_known: bool) -> tuple[Any, bool | None]:
+    def _make_watched(self, call: Call, entry: Entry, *, is_known: bool) -> tuple[Any, bool | None]:
         """Return the result, and whether the call has done nothing else; None if that is unknown."""
-        is_watched = call.module is not None and not is_known and self._state.examples.has_seen(key)
+        is_watched = call.module is not None and not is_known and self._state.examples.has_seen(entry.key)
         before = read_effects(call) if is_watched else None
-        result = self._make_seeded(call, key, entry.generator_state)
+        result = self._make_seeded(call, entry.key, entry.generator_state)
         if any(isinstance(x, torch.Generator) for x in call.leaves):
             self._state.note_side_effect("a generator")
             return result, False
@@ -269,16 +271,16 @@ class MicroBatch:
         with self._state.busy():
             return call.make() if key is None else self._make_seeded(call, key, self._state.draws.find_start(key))
 
-    def _note_results(self, key: int, entry: Entry, tensors: list[Tensor]) -> None:
+    def _note_results(self, entry: Entry, tensors: list[Tensor]) -> None:
         may_estimate = all(slot.may_estimate for slot in entry.inputs)
         for number, x in enumerate(tensors):
             if type(x) is not Tracked:
                 self._slots.append(Slot(x))
                 track(x, self, self._slots[-1])
             slot = slot_of(x)
-            slot.key = hash((key, number))
+            slot.key = hash((entry.key, number))
             slot.lineage = entry.lineage
-            slot.may_estimate = slot.requires_grad or (not entry.is_module and may_estimate)
+            slot.may_estimate = slot.requires_grad or (not entry.call.is_module and may_estimate)
             entry.outputs.append(slot)
         if self._tape is not None:
             self._tape.entries.append(entry)

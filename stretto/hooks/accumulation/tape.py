@@ -27,14 +27,12 @@ class Entry:
     ) -> None:
         self._parking = parking
         held = {id(x): parking.hold(x) if parking else Held(x) for x in call.other_tensors}
-        self._call = RecordedCall(call, lambda x: slot_of(x) if type(x) is Tracked else held.get(id(x), x))
+        self.call = RecordedCall(call, lambda x: slot_of(x) if type(x) is Tracked else held.get(id(x), x))
         self.held = list(held.values())
         self._watches = [*map(watch_writes, self.held)]
         self._switches = Switches(call.module if parking else None)
-        self.find_module = self._call.find_module
         self.key = key
         self.is_pure: bool | None = True  # None if the call was made, but not watched.
-        self.is_module = call.module is not None
         self.lineage = lineage
         self.generator_state = generator_state
         self.is_in_place = call.target is not None
@@ -56,12 +54,12 @@ class Entry:
         tensors_of.update((slot, values[slot]) for slot in self.inputs)
         with drawing_from(self.generator_state), self._switches.applied():
             # Take views, since the model may keep the tensors that it returns.
-            tensors = self._call.make(lambda x: tensors_of[x] if type(x) in (Slot, Held) else x, lambda x: x.view_as(x))
+            tensors = self.call.make(lambda x: tensors_of[x] if type(x) in (Slot, Held) else x, lambda x: x.view_as(x))
         if self.is_in_place:
             return
         if len(tensors) != len(self.outputs):
             raise UsageError(
-                f"{self._call.name} has returned {len(tensors)} tensors, but {len(self.outputs)} in all similar "
+                f"{self.call.name} has returned {len(tensors)} tensors, but {len(self.outputs)} in all similar "
                 "micro-batches, so the machines cannot skip each other's; add --divide epochs"
             )
         values.update(zip(self.outputs, tensors, strict=True))
@@ -74,7 +72,7 @@ class Tape:
         self.entries = list(entries)
 
     def list_modules(self) -> list[nn.Module]:
-        return [module for entry in self.entries if (module := entry.find_module()) is not None]
+        return [module for entry in self.entries if (module := entry.call.find_module()) is not None]
 
     def select(self, is_wanted: Callable[[Entry], bool]) -> Tape:
         """Return the wanted entries that need no others. It is empty if another one writes into their tensors."""
@@ -133,7 +131,7 @@ class Tape:
         """
         values = self._copy_sums()
         for entry in self.entries:
-            if not entry.is_module and entry.lineage not in of_loss and all(x in values for x in entry.inputs):
+            if not entry.call.is_module and entry.lineage not in of_loss and all(x in values for x in entry.inputs):
                 entry.run(values)
                 continue
             for slot, example in zip(entry.outputs, entry.examples, strict=True):
