@@ -68,11 +68,7 @@ def _count_draws(start: Tensor, end: Tensor) -> int:
 @contextmanager
 def drawing_from(start: Tensor | None) -> Iterator[None]:
     """Inside, the CPU generator continues from this state, if there is one."""
-    before = torch.get_rng_state()
-    if start is not None:
-        torch.set_rng_state(start)
-    try:
-        yield
-    finally:
+    with torch.random.fork_rng([], enabled=start is not None, device_type="cpu"):
         if start is not None:
-            torch.set_rng_state(before)
+            torch.set_rng_state(start)
+        yield
