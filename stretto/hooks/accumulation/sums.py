@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from ..calls.parking import can_park
-from ..intercept.patch import Function
+from ..intercept.patch import Function, assigned
 from ..script.gradients.tiled import are_zero, parameters_of
 from ..script.rank import Rank
 from ..shared.reasons import Cause, because
@@ -104,15 +104,11 @@ class OpenSum:
     @contextmanager
     def _unfrozen(self) -> Iterator[None]:
         """Inside, all parameters count that were trained in any of the passes."""
-        flags = zip(self._parameters, *self._trained, strict=False)
-        frozen = [p for p, *was_trained in flags if any(was_trained) and not p.requires_grad]
-        for p in frozen:
-            p.requires_grad_(True)
-        try:
+        with ExitStack() as undo:
+            for p, *was_trained in zip(self._parameters, *self._trained, strict=False):
+                if any(was_trained) and not p.requires_grad:
+                    undo.enter_context(assigned(p, "requires_grad", True))
             yield
-        finally:
-            for p in frozen:
-                p.requires_grad_(False)
 
     def _fill_with_zeros(self) -> None:
         """A script that fast-forwards computes nothing, but its ``GradScaler`` insists on gradients."""
