@@ -12,11 +12,10 @@ from torch import nn
 
 from stretto.hooks.accumulation.forward_state import ForwardState
 from stretto.hooks.accumulation.micro_batch import MicroBatch, MicroBatchPlace
-from stretto.hooks.calls.call import Call
+from stretto.hooks.calls.call import Call, RecordedCall
 from stretto.hooks.calls.effects import find_changes, read_effects
 from stretto.hooks.calls.outputs import Outputs
 from stretto.hooks.calls.recording import Recording
-from stretto.hooks.calls.tape import RecordedCall
 from stretto.hooks.calls.trees import leaves, map_leaves
 from stretto.hooks.shared.errors import UsageError
 from stretto.hooks.shared.shortcut_use import Shortcuts

@@ -6,10 +6,9 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 
 from torch import Tensor, nn
 
-from ..calls.call import Call
+from ..calls.call import Call, RecordedCall
 from ..calls.outputs import TensorExample
 from ..calls.parking import Held, Parking
-from ..calls.tape import RecordedCall
 from ..calls.tracked import Lineage, Slot, Tracked, released, slot_of
 from ..shared.errors import UsageError
 from ..shared.torch_internals import swap_contents

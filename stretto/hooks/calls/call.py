@@ -1,21 +1,23 @@
-"""One call of a module or of a function of PyTorch, and what its arguments tell about it."""
+"""One call of a module or of a function of PyTorch: what its arguments tell about it, and how to make it again."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from contextlib import ExitStack
 from itertools import count
 from typing import Any, Final, cast
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 import torch
 from torch import Tensor, nn
 
 from ..shared.devices import accelerator_in_use
+from ..shared.errors import UsageError
 from ..shared.torch_internals import count_hooked, has_parameters
 from .outputs import is_plain, list_sizes
 from .tracked import Tracked, slot_of
-from .trees import leaves, outline
+from .trees import leaves, list_tensors, map_leaves, outline
 
 _OPERATORS: Final = ("add", "sub", "mul", "div", "truediv", "floordiv", "mod", "pow", "and", "or", "xor")
 _IN_PLACE: Final = {"__setitem__", *(f"__i{name}__" for name in _OPERATORS)}
@@ -152,6 +154,41 @@ class Call:
         tensors = [x for x in self.other_tensors if is_plain(x) and not x.is_complex()]
         numbers = [abs(x) for x in self.leaves if type(x) in (int, float) and math.isfinite(x)]
         return [*numbers, *(number for x in tensors for number in _measure(x.detach()))]
+
+
+class RecordedCall:
+    """A call whose ``arguments`` have gone through ``to_variable``, so that it can be made again with other tensors.
+
+    For ``F.mse_loss(output, y)``, it keeps ``F.mse_loss``, ``y``, and a variable for ``output``. It does not keep a
+    deleted model alive.
+    """
+
+    def __init__(self, call: Call, to_variable: Callable[[Any], Any]) -> None:
+        self._function = call.function
+        self._has_gradients = call.has_gradients
+        self._autocast = call.autocast
+        self.name = call.name
+        self.arguments = map_leaves(to_variable, call.arguments)
+        module = call.module
+        self.is_module = module is not None
+        self.find_module: Callable[[], Any] = lambda: module  # A criterion may exist only for its call.
+        if module is not None and has_parameters(module):
+            self.find_module = ref(module)
+
+    def make(self, to_value: Callable[[Any], Any], finish: Callable[[Tensor], Tensor] = lambda x: x) -> list[Tensor]:
+        """Return ``finish(x)`` for each tensor of its result. Gradients and autocast are as they were."""
+        args, kwargs = map_leaves(to_value, self.arguments)
+        if self.is_module and self.find_module() is None:
+            raise UsageError(
+                f"the script has deleted its {self.name}, and then reads an output that another machine has computed; "
+                "read it first"
+            )
+        args = (self.find_module(), *args) if self.is_module else args
+        with torch.inference_mode(False), torch.set_grad_enabled(self._has_gradients), ExitStack() as modes:
+            for kind, dtype in self._autocast.items():
+                if dtype is not None or torch.is_autocast_enabled(kind):
+                    modes.enter_context(torch.autocast(kind, dtype, enabled=dtype is not None))
+            return [*map(finish, list_tensors(self._function(*args, **kwargs)))]
 
 
 def _measure(x: Tensor) -> list[Tensor]:

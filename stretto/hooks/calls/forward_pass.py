@@ -12,9 +12,9 @@ import torch
 from torch import Tensor, nn
 
 from ..shared.generator_states import GeneratorStates
+from .call import RecordedCall
 from .module_state import ModuleState, keeping_attributes
 from .outputs import list_sizes
-from .tape import RecordedCall
 from .trees import leaves, list_children
 
 

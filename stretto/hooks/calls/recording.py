@@ -18,11 +18,10 @@ from ..shared.features import Feature
 from ..shared.generator_states import GeneratorStates
 from ..shared.torch_internals import count_writes, has_parameters, remove_function_mode, without_modes
 from ..shared.unrecorded import unrecorded
-from .call import Call
+from .call import Call, RecordedCall
 from .effects import find_changes, read_effects
 from .forward_pass import ForwardPass, RepeatError, Statement, Variable
 from .module_state import ModuleState, is_copied
-from .tape import RecordedCall
 from .trees import list_tensors
 
 _MOST_STATEMENTS: Final = 5000

@@ -8,9 +8,8 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from ...calls.call import LIKE_OTHER, Call, asks_for_shape, ignores_values, name_of
+from ...calls.call import LIKE_OTHER, Call, RecordedCall, asks_for_shape, ignores_values, name_of
 from ...calls.parking import Parking, unwrap
-from ...calls.tape import RecordedCall
 from ...calls.trees import leaves, map_leaves
 from ...shared.errors import UsageError
 from ...shared.unrecorded import unrecorded
