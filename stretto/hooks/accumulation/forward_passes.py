@@ -10,12 +10,12 @@ import torch
 from torch import Tensor, nn
 
 from ..calls.call import Call
+from ..calls.gradients import free_activations
 from ..calls.tracked import Tracked, find_tracked, owner_of, release
 from ..intercept import points
 from ..intercept.patch import Function
 from ..shared.features import Feature
 from ..shared.torch_internals import before_each_compilation, has_hooks, has_parameters
-from . import graphs
 from .forward_state import ForwardState
 from .frozen.calls import FrozenCalls, make_now
 from .micro_batch import MicroBatch, MicroBatchPlace
@@ -131,7 +131,7 @@ class ForwardPasses:
                 owner_of(loss).compute()
                 release(loss)
         if is_skipped:
-            graphs.free_activations(loss.grad_fn)
+            free_activations(loss.grad_fn)
         return batch
 
     def on_whole_backward(self, arguments: Any) -> None:

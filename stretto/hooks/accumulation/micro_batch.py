@@ -17,13 +17,13 @@ from torch import Tensor
 
 from ..calls.call import LIKE_OTHER, Call, asks_for_shape, ignores_values, name_of
 from ..calls.effects import find_changes, read_effects
+from ..calls.gradients import find_nodes
 from ..calls.outputs import Outputs, can_imitate, is_cache, is_plain
 from ..calls.tracked import Lineage, Slot, Tracked, find_tracked, owner_of, release, released, slot_of, sum_up, track
 from ..calls.trees import leaves, map_leaves
 from ..data.seeded_generators import SeededGenerators
 from ..shared.torch_internals import has_saving_hooks, swap_contents
 from ..shared.unrecorded import unrecorded
-from . import graphs
 from .examples import estimate, imitate, keep_number, make_template, scale
 from .forward_state import ForwardState
 from .frozen.promises import disguised, fulfill
@@ -257,8 +257,8 @@ class MicroBatch:
 
     def _check_for_bypass(self, call: Call) -> None:
         """Find arguments that derive from the model's forward pass, but not from its tracked outputs."""
-        nodes = graphs.find_nodes(x.grad_fn for x in call.other_tensors)
-        if nodes and not nodes.isdisjoint(graphs.find_nodes(self._model_outputs)):
+        nodes = find_nodes(x.grad_fn for x in call.other_tensors)
+        if nodes and not nodes.isdisjoint(find_nodes(self._model_outputs)):
             self._state.forbid(_UNTRACKED)
 
     def _make_untracked(self, call: Call, key: int | None = None) -> Any:

@@ -12,8 +12,8 @@ from weakref import WeakKeyDictionary, WeakValueDictionary, proxy
 from torch import nn
 from torch.utils.data import RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
-from ..accumulation.graphs import free_activations
 from ..calls.call import Call, is_ordinary
+from ..calls.gradients import free_activations
 from ..data.passes import Pass
 from ..data.rank_data import RankData
 from ..data.sources import sampler_of
