@@ -96,7 +96,7 @@ class LoopPast(Past):
         self._has_saved_tensors = False
         self._state_taken_at = 0
         self._while_skipping = ExitStack()
-        self._restore_statistics: Callable[[], None] | None = None
+        self._kept_statistics = ExitStack()  # Closing it puts them back.
 
     def install(self) -> None:
         """Set the handlers of the set-up. The others wait until no framework is seen to run the loop."""
@@ -233,7 +233,7 @@ class LoopPast(Past):
     @contextmanager
     def syncing(self) -> Iterator[None]:
         """A script gets the run's state some steps early. Its replay must neither see that nor change it."""
-        self._put_statistics_back()
+        self._kept_statistics.close()
         restore_plateaus = keep_plateaus(list(self._rank.plateaus))
         yield
         self._trust_saved_tensors()
@@ -242,7 +242,7 @@ class LoopPast(Past):
             orders = self._controller.orders.latest
             has_averages = orders.last_full_sync == orders.fast_forward_until
             averages = list_averages(self._modules, self._rank.trained_ids) if has_averages else []
-            self._restore_statistics = keep_statistics(self._modules, averages, self._rank.backward.scaler)
+            self._kept_statistics.callback(keep_statistics(self._modules, averages, self._rank.backward.scaler))
             if self._replay.find(self._find_position()) is not None:
                 restore_plateaus()
 
@@ -252,11 +252,6 @@ class LoopPast(Past):
             self._has_saved_tensors = True
             found = {**own.list_module_tensors(), **self._copies.list_named()}
             self._copies.trust(x for label, x in found.items() if own.tensors.covers(label, x))
-
-    def _put_statistics_back(self) -> None:
-        if self._restore_statistics is not None:
-            self._restore_statistics()
-            self._restore_statistics = None
 
     # The intervals
 
@@ -392,7 +387,7 @@ class LoopPast(Past):
         return self._has_one_rank and self._may_skip()
 
     def _end_replay(self) -> None:
-        self._put_statistics_back()
+        self._kept_statistics.close()
         if self._replayed_from is None:
             return
         self._replayed_from = None
