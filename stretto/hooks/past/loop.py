@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from threading import get_ident
 from typing import Any, Final
 
 import torch
+from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from ..data.passes import Pass
@@ -38,7 +40,6 @@ from .record import BATCH_SIZES, BEGUN_AT, LOSSES, Recorder
 from .replay import WITH_GRADIENT, Replay
 from .saves import SavedModels
 from .skipping import Skipping
-from .snapshots import keep_plateaus, keep_statistics, list_averages
 from .stand_ins import StandIn
 from .step_calls import StepCalls
 from .verdict import AVERAGED_WEIGHTS, COPIED_WEIGHTS, NO_RECORD, UNSAVED_TENSORS, Verdict
@@ -234,15 +235,15 @@ class LoopPast(Past):
     def syncing(self) -> Iterator[None]:
         """A script gets the run's state some steps early. Its replay must neither see that nor change it."""
         self._kept_statistics.close()
-        restore_plateaus = keep_plateaus(list(self._rank.plateaus))
+        restore_plateaus = _keep_plateaus(list(self._rank.plateaus))
         yield
         self._trust_saved_tensors()
         self._check_averages()
         if self._controller.orders.is_fast_forwarding and self._is_followed:
             orders = self._controller.orders.latest
             has_averages = orders.last_full_sync == orders.fast_forward_until
-            averages = list_averages(self._modules, self._rank.trained_ids) if has_averages else []
-            self._kept_statistics.callback(keep_statistics(self._modules, averages, self._rank.backward.scaler))
+            averages = _list_averages(self._modules, self._rank.trained_ids) if has_averages else []
+            self._kept_statistics.callback(_keep_statistics(self._modules, averages, self._rank.backward.scaler))
             if self._replay.find(self._find_position()) is not None:
                 restore_plateaus()
 
@@ -398,7 +399,7 @@ class LoopPast(Past):
             self._verdict.fail(COPIED_WEIGHTS)
         if self._mode.has_save:  # (it has those in modules, and others are noticed when they are written)
             return
-        self._awaits_averages = self._is_in_lockstep and bool(list_averages(self._modules, self._rank.trained_ids))
+        self._awaits_averages = self._is_in_lockstep and bool(_list_averages(self._modules, self._rank.trained_ids))
         if self._averages.has_found and not self._awaits_averages:
             self._verdict.fail(AVERAGED_WEIGHTS)
         self._check_averages()
@@ -409,3 +410,38 @@ class LoopPast(Past):
         if self._awaits_averages and not (orders.has_predecessor or self._has_saved_tensors):
             self._verdict.fail(AVERAGED_WEIGHTS)
         self._awaits_averages &= orders.last_full_sync < self._controller.counter.global_step
+
+
+def _keep_plateaus(schedulers: Sequence[Any]) -> Callable[[], None]:
+    """Return a function that gives these schedulers their present state and rates again."""
+    states = [(one, copy.copy(one.state_dict())) for one in schedulers]
+    rates = [(group, group["lr"]) for one in schedulers for group in one.optimizer.param_groups]
+
+    def restore() -> None:
+        for scheduler, state in states:
+            vars(scheduler).update(state)
+        for group, rate in rates:
+            group["lr"] = rate
+
+    return restore
+
+
+def _keep_statistics(modules: Modules, averages: Sequence[Tensor], scaler: Any) -> Callable[[], None]:
+    """Return a function that does the same for the statistics of norms, for moving averages and a ``GradScaler``."""
+    statistics = (x for module in modules if module.is_norm for x in module.buffers.values())
+    buffers = [(x, x.detach().to("cpu", copy=True)) for x in (*statistics, *averages)]
+    state = scaler and scaler.state_dict()
+
+    def restore() -> None:
+        for x, kept in buffers:
+            x.data.copy_(kept)
+        if state:
+            scaler.load_state_dict(state)
+
+    return restore
+
+
+def _list_averages(modules: Modules, trained: Container[int]) -> list[Tensor]:
+    """Return the parameters that have changed although no optimizer trains them."""
+    untrained = ((one, key, p) for one in modules for key, p in one.parameters.items() if id(p) not in trained)
+    return [p for one, key, p in untrained if one.has_changed(key, p)]
