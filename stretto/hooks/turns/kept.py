@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass
 from itertools import count
 from typing import Any, Final
@@ -11,13 +12,19 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from ..calls.outputs import is_cache
+from ..accumulation.frozen.promises import Ticket, fulfill, make_promise, ticket_of
+from ..calls.call import Call, name_of
+from ..calls.outputs import TensorExample, is_cache
 from ..calls.parking import Held, Parking, can_park, unwrap
-from ..calls.trees import leaves, map_leaves
+from ..calls.trees import leaves, list_tensors, map_leaves
 from ..past.stand_ins import connect
-from ..shared.torch_internals import count_writes
+from ..shared.generator_states import GeneratorStates
+from ..shared.torch_internals import count_writes, without_subclasses
+from ..shared.unrecorded import unrecorded
 
 _SMALL: Final = 1 << 16
+_LARGE_BYTES: Final = 1 << 22
+_WITHOUT_VALUES: Final = ("shape", "size", "dim", "ndim", "dtype", "device")
 
 
 @dataclass(frozen=True, slots=True)  # (with a __dict__, it would count as a container)
@@ -34,20 +41,18 @@ class Kept:
     """Containers with tensors, without their graphs.
 
     A copy of a batch of images takes longer than all else in an idle step. So large tensors share their memory with
-    the script's, unless the script ``is_known_to_write`` to them. One that ``leaves_out`` picks is repeated as
-    :class:`LeftOut`.
+    the script's, unless the script ``is_known_to_write`` to them.
+
+    Args:
+        may_leave_out: whether a large tensor on a device, such as the logits, becomes :class:`LeftOut` beside a loss.
+            Keeping it would move it to the host and back in each cycle.
     """
 
     def __init__(
-        self,
-        tree: Any,
-        *,
-        is_known_to_write: bool,
-        parking: Parking | None = None,
-        leaves_out: Callable[[Tensor], bool] = lambda _: False,
+        self, tree: Any, *, is_known_to_write: bool, parking: Parking | None = None, may_leave_out: bool = False
     ) -> None:
         self._parking = parking
-        self._leaves_out = leaves_out
+        self._leaves_out = may_leave_out and any(x.requires_grad and x.numel() == 1 for x in list_tensors(tree))
         self._numbers = count()
         self._copies_all = is_known_to_write
         self._tree = map_leaves(self._keep, tree)
@@ -68,7 +73,7 @@ class Kept:
         if not isinstance(x, Tensor):
             return None if is_cache(x) else self._duplicate(x)
         number = next(self._numbers)
-        if self._leaves_out(x):
+        if self._leaves_out and can_park(x) and x.nbytes > _LARGE_BYTES:
             return LeftOut(number, x.shape, x.dtype, x.device)
         values = self._duplicate(x.detach())
         held = Held(values) if self._parking is None else self._parking.hold(values)
@@ -84,3 +89,47 @@ class Kept:
 
     def _is_copied(self, x: Tensor) -> bool:
         return self._copies_all or x.numel() <= _SMALL or x.is_inference()
+
+
+class UnreadOutputs:
+    """The promises for what a repeated call has left out. If the loop reads one after all, the call is made.
+
+    Args:
+        make: makes that call, and notes that its outputs are read.
+    """
+
+    def __init__(self, call: Call, make: Callable[[], Any]) -> None:
+        self._call = call
+        self._make = make
+        self._tickets: list[tuple[int, Ticket]] = []
+
+    def fill(self, outputs: Any) -> Any:
+        """Return the outputs with a promise for each that was left out."""
+        return map_leaves(lambda x: self._promise(x) if type(x) is LeftOut else x, outputs)
+
+    def _promise(self, like: LeftOut) -> Tensor:
+        shape = tuple(like.shape)
+        x = make_promise(self, TensorExample(shape, like.dtype, like.device, False, None), shape)
+        self._tickets.append((like.number, ticket_of(x)))
+        return x
+
+    def on_function(self, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        if name_of(function) in _WITHOUT_VALUES:
+            with without_subclasses():
+                return function(*args, **kwargs)
+        fulfill((args, kwargs))
+        return function(*args, **kwargs)
+
+    @unrecorded
+    def compute(self) -> None:
+        generators = GeneratorStates()
+        with ExitStack() as modes:
+            modes.callback(generators.restore)
+            modes.enter_context(torch.inference_mode(False))
+            modes.enter_context(torch.set_grad_enabled(self._call.has_gradients))
+            for kind, dtype in self._call.autocast.items():
+                modes.enter_context(torch.autocast(kind, dtype, enabled=dtype is not None))
+            values = list_tensors(self._make())
+            while self._tickets:
+                number, ticket = self._tickets.pop()
+                ticket.redeem(values[number].detach().requires_grad_(values[number].requires_grad).clone())

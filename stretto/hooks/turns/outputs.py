@@ -21,9 +21,8 @@ from ..intercept import points
 from ..shared.generator_states import GeneratorStates
 from ..shared.torch_internals import NormBase
 from ..shared.unrecorded import unrecorded
-from .kept import Kept
+from .kept import Kept, UnreadOutputs
 from .memory import ModelMemory
-from .unread import UnreadOutputs, may_leave_out
 
 _BYTES_ON_DEVICE: Final = 1 << 22
 _SAMPLED: Final = 61
@@ -100,12 +99,8 @@ class TurnOutputs:
         samples = _sample_inputs(call)
         with self.memory.watching(module, call):
             outputs = call.make()
-        kept = Kept(
-            outputs,
-            is_known_to_write=self._script_writes,
-            parking=self.parking,
-            leaves_out=lambda x: module not in self._fully_read and may_leave_out(x, outputs),
-        )
+        may_leave_out = module not in self._fully_read
+        kept = Kept(outputs, is_known_to_write=self._script_writes, parking=self.parking, may_leave_out=may_leave_out)
         result = _Result(samples, kept, GeneratorStates(without_cpu=self._streams.keeps_orders))
         _watch_graph(outputs, ref(result))
         self._returned.update({id(x): x for x in list_tensors(outputs) if x.grad_fn is not None})
