@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
-from weakref import WeakSet, WeakValueDictionary, ref
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary, ref
 
 import torch
 from torch import Tensor, nn
@@ -18,17 +18,18 @@ from ..calls.parking import Parking
 from ..calls.trees import list_tensors, outline
 from ..data.random_streams import RandomStreams
 from ..intercept import points
+from ..shared.counters import read_counters
 from ..shared.generator_states import GeneratorStates
 from ..shared.torch_internals import NormBase
 from ..shared.unrecorded import unrecorded
 from .kept import Kept, UnreadOutputs
-from .memory import ModelMemory
 
 _BYTES_ON_DEVICE: Final = 1 << 22
 _SAMPLED: Final = 61
 """So many elements of each input are compared."""
 _MOST_WITHOUT_GRADIENTS: Final = 8
 """More such calls for one batch are an evaluation."""
+_WATCHED_CALLS: Final = 2
 
 
 @dataclass
@@ -132,6 +133,44 @@ class TurnOutputs:
         self.has_other_inputs |= any(x.requires_grad and id(x) in self._returned for x in call.other_tensors)
         self.has_other_inputs |= not all(map(torch.equal, result.samples, _sample_inputs(call)))
         return not self.has_other_inputs
+
+
+class ModelMemory:
+    """What the first calls of each outermost module have changed in it. Turns leave out most of its calls.
+
+    Attributes:
+        counting: the modules that count their calls, as for a warm-up. They must get all of them.
+        keeps_activations: whether one keeps a tensor for its batch, which may be the state of a recurrent network.
+    """
+
+    def __init__(self) -> None:
+        self._calls = WeakKeyDictionary[nn.Module, int]()
+        self.counting = WeakSet[nn.Module]()
+        self.keeps_activations = False
+
+    @contextmanager
+    def watching(self, module: nn.Module, call: Call) -> Iterator[None]:
+        self._calls[module] = calls = self._calls.get(module, 0) + 1
+        layers = [one for one in module.modules() if not isinstance(one, NormBase)] if calls <= _WATCHED_CALLS else []
+        before = [(one, _read_counts(one), _find_activations(one, call)) for one in layers]
+        yield
+        for one, counts, activations in before:
+            if any(counts.get(name) == count - 1 for name, count in _read_counts(one).items()):
+                self.counting.add(module)
+            self.keeps_activations |= bool(_find_activations(one, call).keys() - activations)
+
+
+def _read_counts(layer: nn.Module) -> dict[str, float]:
+    buffers = layer.named_buffers(recurse=False)
+    return {**read_counters(layer), **{name: x.item() for name, x in buffers if x.numel() == 1 and not x.is_meta}}
+
+
+def _find_activations(layer: nn.Module, call: Call) -> dict[int, Tensor]:
+    """Return its tensors that may have a row for each sample, by ``id``. The batch is the first or second dimension."""
+    sizes = {size for x in call.other_tensors if not x.is_nested for size in x.shape[:2]}
+    attributes = [x for x in vars(layer).values() if isinstance(x, (Tensor, list, tuple))]
+    held = (x for x in (*list_tensors(attributes), *layer.buffers(recurse=False)) if not x.is_nested)
+    return {id(x): x for x in held if x.ndim > 1 and sizes.intersection(x.shape[:2])}
 
 
 @contextmanager
