@@ -4,7 +4,7 @@
 
 1. The loader yields this machine's last batch again (``batches``), and the loop draws the same noise (``with_loader``).
 2. The model returns what it has returned for that batch (``outputs``).
-3. ``backward()`` and the update do nothing (``gradients``), and clipping repeats that of the last update (``clips``).
+3. ``backward()`` and the update do nothing, and clipping repeats that of the last update (``gradients``).
 
 So the loop sees ordinary tensors that fit each other, and its counters and schedules are its own. Only the update
 matters to the model. All else just saves time, so a call that does not fit the last turn is computed.
