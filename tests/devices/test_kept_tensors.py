@@ -17,7 +17,7 @@ from stretto.hooks.accumulation.takeover import replacing_last
 from stretto.hooks.calls.parking import Parking, parked
 from stretto.hooks.intercept import points
 from stretto.hooks.shared.shortcut_use import Shortcuts
-from stretto.hooks.turns import earlier_sum
+from stretto.hooks.turns import gradients
 from stretto.hooks.turns.kept import Kept
 
 pytestmark = [standin_only, pytest.mark.network]
@@ -93,7 +93,7 @@ def test_the_peak_does_not_grow_with_the_micro_batches_that_are_skipped_and_take
 
 @in_fork
 def test_the_gradients_of_earlier_turns_return_only_as_the_backward_pass_frees_activations():
-    earlier_sum._BYTES_ON_DEVICE = 0
+    gradients._BYTES_ON_DEVICE = 0
     model = nn.Sequential(*(nn.Linear(64, 64) for _ in range(32))).to(DEVICE)
     unused = nn.Parameter(torch.zeros(4).to(DEVICE))
     x = X.view(-1, 64)[:128].to(DEVICE)
@@ -101,7 +101,7 @@ def test_the_gradients_of_earlier_turns_return_only_as_the_backward_pass_frees_a
     model(x).sum().backward()
     alone = torch.ops.standin.pop_peak()
     once = [p.grad.cpu() for p in model.parameters()]
-    kept = earlier_sum.EarlierSum([*((p, p.grad) for p in model.parameters()), (unused, torch.ones_like(unused))])
+    kept = gradients.EarlierSum([*((p, p.grad) for p in model.parameters()), (unused, torch.ones_like(unused))])
     model.zero_grad()
     with kept.added_in_backward():
         model(x).sum().backward()

@@ -29,7 +29,7 @@ _FIXED_SIZES = (
     ("script.model.frozen", "_CHUNK"),
     ("calls.parking", "_SMALL_BYTES"),
     ("calls.call", "_PIECE"),
-    ("turns.earlier_sum", "_BYTES_ON_DEVICE"),
+    ("turns.gradients", "_BYTES_ON_DEVICE"),
     ("turns.outputs", "_BYTES_ON_DEVICE"),
     ("turns.kept", "_SMALL"),
 )

@@ -2,27 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import nullcontext
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
+from functools import partial
 from typing import Any, Final
 from weakref import ref
 
 import torch
 from torch import Tensor
+from torch.autograd.graph import get_gradient_edge
 
-from ..calls.parking import can_park
+from ..calls.parking import can_park, copy_to_host
 from ..intercept import points
 from ..intercept.patch import Function
 from ..intercept.tensors import peek_gradient
 from ..script.gradients.tiled import parameters_of
 from ..script.rank import Rank
+from ..shared.devices import wait_for
 from ..shared.features import Feature
 from ..shared.torch_internals import multiply_all
 from ..step.controller import StepController
-from .earlier_sum import EarlierSum
 
 _EPSILON: Final = 1e-6
 """``clip_grad_norm_()`` adds it to the norm."""
+_BYTES_ON_DEVICE: Final = 1 << 22
 
 
 class TurnGradients:
@@ -130,6 +133,55 @@ class TurnGradients:
         """A scaler refuses this unless it has checked some gradients."""
         if not self._has_bypassed_scaler:
             proceed(*args, **kwargs)
+
+
+class EarlierSum:
+    """Copies of the ``gradients`` of earlier turns in a cycle. Each waits off the device, and is added once."""
+
+    def __init__(self, gradients: Iterable[tuple[Tensor, Tensor]] = ()) -> None:
+        self._kept: dict[Tensor, Tensor] = {}
+        room = _BYTES_ON_DEVICE
+        for p, gradient in gradients:
+            is_parked = can_park(gradient) and (room := room - gradient.nbytes) < 0
+            self._kept[p] = copy_to_host(gradient) if is_parked else gradient.clone()
+
+    def add_now(self) -> None:
+        self._await_copies()
+        for p in list(self._kept):
+            self._add(p)
+
+    @contextmanager
+    def added_in_backward(self) -> Iterator[None]:
+        """Surround a backward pass. A parked gradient returns with the new one, when activations have made room."""
+        self._await_copies()
+        accumulators = []  # A reentrant checkpoint has no graph yet that would keep them alive.
+        with ExitStack() as hooks:
+            for p, gradient in list(self._kept.items()):
+                if gradient.device != p.device and p.requires_grad:
+                    # A hook on the tensor would also run in the autograd.grad() of a custom backward pass.
+                    accumulator = get_gradient_edge(p).node
+                    hooks.enter_context(accumulator.register_prehook(partial(self._add_to, p)))
+                    accumulators.append(accumulator)
+                else:
+                    self._add(p)
+            if self._kept:  # The pass may not reach all parameters.
+                points.BACKWARD_END.set(Feature.TURN_TAKING, self.add_now)
+                hooks.callback(points.BACKWARD_END.set, Feature.TURN_TAKING, None)
+            yield
+
+    def _await_copies(self) -> None:
+        for device in {p.device for p, gradient in self._kept.items() if gradient.device != p.device}:
+            wait_for(device)
+
+    def _take(self, p: Tensor) -> Tensor:
+        return self._kept.pop(p).to(p.device, non_blocking=True)
+
+    def _add(self, p: Tensor) -> None:
+        p.grad = self._take(p) if p.grad is None else p.grad.add_(self._take(p))
+
+    def _add_to(self, p: Tensor, gradients: tuple[Tensor | None]) -> tuple[Tensor] | None:
+        [gradient] = gradients
+        return (self._take(p).add_(gradient),) if p in self._kept and gradient is not None else None
 
 
 class RepeatedClips:
