@@ -4,26 +4,52 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any, Final
+from weakref import ref
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from ...calls.call import LIKE_OTHER, Call, RecordedCall, asks_for_shape, ignores_values, name_of
 from ...calls.parking import Parking, unwrap
 from ...calls.trees import leaves, map_leaves
 from ...shared.errors import UsageError
+from ...shared.torch_internals import count_writes
 from ...shared.unrecorded import unrecorded
 from ..examples import Examples, make_template
 from ..forward_state import ForwardState
 from ..switches import Switches
 from .forecasts import Forecast
 from .promises import Promise, Ticket, disguised, find_promises, fulfill, make_promise, maker_of, ticket_of
-from .weights import WeightMark
 
 _MOST_CALLS: Final = 256
 _MOST_COPIED: Final = 1 << 22
 """The elements of a function's other argument. Copying a table could take longer than the module."""
 _ADVICE: Final = "so the machines cannot skip it for each other's micro-batches; add --divide epochs"
+_SAMPLED_TENSORS: Final = 4
+_SAMPLED_NUMEL: Final = 64
+
+
+class WeightMark:
+    """A module's weights at one moment. A write through ``.data`` is not counted, so it keeps a few values."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self._find_module = ref(module)
+        parameters = list(nn.Module.parameters(module))
+        self._writes = [(id(p), count_writes(p), p.dtype, p.device) for p in parameters]
+        self._samples = [*map(_sample, parameters[:: -max(1, len(parameters) // _SAMPLED_TENSORS)])]
+
+    def is_current(self) -> bool:
+        """It waits for the device."""
+        if (module := self._find_module()) is None:
+            return False
+        now = WeightMark(module)
+        return now._writes == self._writes and all(map(torch.equal, now._samples, self._samples))
+
+
+def _sample(p: Tensor) -> Tensor:
+    if type(p) is not nn.Parameter or p.is_meta or p.layout is not torch.strided:
+        return torch.empty(0, device="cpu")
+    return p.detach().flatten()[:_SAMPLED_NUMEL].clone()
 
 
 class WaitingCall:

@@ -9,8 +9,7 @@ from typing import Any, Final
 from torch import Tensor, nn
 
 from ...calls.trees import list_tensors
-from .backlog import WaitingCall
-from .weights import WeightMark
+from .backlog import WaitingCall, WeightMark
 
 _PATIENCE: Final = 16
 _COST_OF_LEARNING: Final = 0.25
