@@ -10,7 +10,7 @@ from torch import nn
 
 from stretto.hooks.accumulation.forward_passes import ForwardPasses
 from stretto.hooks.accumulation.forward_state import ForwardState
-from stretto.hooks.accumulation.frozen import candidate
+from stretto.hooks.accumulation.frozen import calls
 from stretto.hooks.accumulation.frozen.calls import FrozenCalls
 from stretto.hooks.accumulation.micro_batch import MicroBatchPlace
 from stretto.hooks.accumulation.takeover import replacing_last
@@ -59,7 +59,7 @@ def test_an_output_of_a_turn_waits_on_the_host_and_still_shows_a_write():
 def test_the_peak_does_not_grow_with_the_micro_batches_that_are_skipped_and_taken_over():
     student, teacher = nn.Linear(8, 8).to(DEVICE), nn.Linear(8, 8).to(DEVICE).requires_grad_(False)
 
-    candidate._SAMPLED_NUMEL //= SCALE
+    calls._SAMPLED_NUMEL //= SCALE
     x = targets = None
 
     def find_loss(number):
