@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -47,13 +47,7 @@ def restore_lost(store: BackupStore, result: Path, host: int) -> None:
     if backup is None or (backup.host == host and not any(map(_is_archived, backup.output))):
         return
     entries = [output_folder.describe_entry(result, look) for look in look_at_all(result, lambda _: True).values()]
-    lost = find_lost(backup, entries, host)
-
-    def download(paths: Mapping[int, Path]) -> None:
-        for index, path in paths.items():
-            output_folder.write_file(path, store.read(lost[index]), lost[index].mode)
-
-    output_folder.fill(result, lost, download)
+    output_folder.fill(result, find_lost(backup, entries, host), store.read)
 
 
 def _is_archived(entry: FolderEntry) -> bool:

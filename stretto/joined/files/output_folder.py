@@ -166,30 +166,34 @@ def receive(
     make_room()
     entries = [decode_json(line, FolderEntry) for line in iter(lambda: _read_line(reader), b"")]
 
-    def download(paths: Mapping[int, Path]) -> None:
-        _write_line(writer, msgspec.json.encode(list(paths)))
-        progress.expect(sum(entries[index].size for index in paths))
-        for index, path in paths.items():
-            receive_bytes(reader, path, entries[index].size, progress, entries[index].mode)
+    def request(indices: list[int]) -> None:
+        _write_line(writer, msgspec.json.encode(indices))
+        progress.expect(sum(entries[index].size for index in indices))
 
-    return fill(folder, entries, download, may_replace, declined)
+    def read(entry: FolderEntry) -> Iterator[bytes]:
+        return progress.count(receive_chunks(reader, entry.size))
+
+    return fill(folder, entries, read, request, may_replace, declined)
 
 
 def fill(
     folder: Path,
     entries: list[FolderEntry],
-    download: Callable[[Mapping[int, Path]], None],
+    read: Callable[[FolderEntry], Iterable[bytes]],
+    request: Callable[[list[int]], None] = lambda _: None,
     may_replace: Callable[[bytes], bool] | None = None,
     declined: Path | None = None,
 ) -> Copy:
-    """Add entries to a folder, as :func:`receive` does. ``download`` writes those with these indices to these paths."""
+    """Add entries to a folder, as :func:`receive` does. ``request`` gets the indices of those that it will ``read``."""
     workplace = folder if declined is None else declined
     incoming = _own_folder(workplace / _INCOMING)
     new = {i: entry for i, entry in enumerate(entries) if not entry.reason and not _is_in_place(folder, entry)}
     if declined is not None:
         new = {i: entry for i, entry in new.items() if entry.kind == "file" and ARCHIVE not in _inner_path(entry).parts}
     wanted = [i for i, entry in new.items() if entry.kind == "file" and not _has(_staged(incoming, entry), entry)]
-    download({index: _staged(incoming, entries[index]) for index in wanted})
+    request(wanted)
+    for entry in (entries[index] for index in wanted):
+        write_file(_staged(incoming, entry), read(entry), entry.mode)
     for entry in (entries[index] for index in wanted):
         if not _has(_staged(incoming, entry), entry):
             raise OSError(f"{_inner_path(entry)} has changed while it was sent")
@@ -331,8 +335,8 @@ def send_chunks(chunks: Iterable[bytes], writer: Stream) -> None:
     writer.flush()
 
 
-def receive_bytes(reader: Stream, path: Path, size: int, progress: CopyProgress, mode: int = 0o600) -> None:
-    write_file(path, progress.count(receive_chunks(reader, size)), mode)
+def receive_bytes(reader: Stream, path: Path, size: int, progress: CopyProgress) -> None:
+    write_file(path, progress.count(receive_chunks(reader, size)))
 
 
 def receive_chunks(reader: Stream, size: int) -> Iterator[bytes]:

@@ -7,7 +7,7 @@ import re
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import IO, Final, NamedTuple
@@ -48,15 +48,10 @@ class FoundBackup(NamedTuple):
         entries = self.backup.output
         progress = CopyProgress("restoring the backup", logger.info)
         progress.expect(sum(entry.size for entry in (self.backup.state, *entries)))
-
-        def download(paths: Mapping[int, Path]) -> None:
-            for index, path in paths.items():
-                output_folder.write_file(path, progress.count(self.store.read(entries[index])), entries[index].mode)
-
         try:
             with progress:
                 if output is not None:
-                    output_folder.fill(output, entries, download)
+                    output_folder.fill(output, entries, lambda entry: progress.count(self.store.read(entry)))
                 output_folder.write_file(state, progress.count(self.store.read(self.backup.state)))
         except OSError as e:
             raise DataError(f"this machine cannot restore the backup ({e}); correct that, and resume again") from e
