@@ -4,19 +4,24 @@
 2. A path that several copies have written stays until the last of them has renamed or deleted it.
 3. Creating, renaming or deleting a path succeeds if another copy has done that already, and spares what that copy has
    saved there since.
-4. A copy that has no whole version of a log, as after a restart, appends to it only while it leads (``logs``).
-5. A folder lists the checkpoints that this copy has saved and kept, however far the others are (``listings``).
+4. A copy that has no whole version of a log, as after a restart, appends to it only while it leads.
+5. A folder lists the checkpoints that this copy has saved and kept, however far the others are. So a script that
+   prunes its checkpoints counts only its own.
+
+A script writes its header only into a new or empty log, so it must not find the lines of a copy that was quicker. But
+a script that has *read* those lines, as of a cache that it extends, must keep them.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import stat
 import sys
 import threading
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final
@@ -24,7 +29,6 @@ from typing import Any, Final
 from ..intercept import points
 from ..intercept.patch import Function
 from ..shared.features import Feature
-from . import listings, logs
 from .config import CACHES, SYSTEM_FOLDERS, SharingConfig
 from .notes import Note, Notes
 from .undo_log import resolve, walk_files
@@ -32,6 +36,9 @@ from .versions import Versions, keep_mode, link, temporary_beside, temporary_fol
 
 _FILE_ERRORS: Final = ("FileExistsError", "BlockingIOError", "EOFError", "UnpicklingError", "JSONDecodeError")
 _FILE_MESSAGES: Final = ("already exists", "zip archive")
+_LOG_NAME: Final = re.compile(r"(log|hist|metric|loss|result)[^./]*(\.(txt|json))?$|\.([ct]sv|jsonl)$", re.IGNORECASE)
+_HEADER_BYTES: Final = 4096
+"""A larger file of the set-up is data, which one copy may prepare for all."""
 
 
 class SharedPaths:
@@ -155,9 +162,9 @@ class SharedPaths:
             if (hidden := self._versions.find_hidden(note)) is not None and not self._is_outdated(note):
                 return hidden.stat().st_size
             is_foreign = self._copy not in (*note.writers, *note.readers) and self._notes.find_others(note.writers)
-            is_log = (note.hidden_below or logs.is_named_like_log(path)) and path.is_file()
+            is_log = (note.hidden_below or _is_named_like_log(path)) and path.is_file()
             is_cut = is_foreign and is_log and not self._config.is_restart
-            return logs.find_start(note, self._copy) if is_cut else actual
+            return _find_start(note, self._copy) if is_cut else actual
 
     def _exists(self, proceed: Callable[..., bool], /, *args: Any, **kwargs: Any) -> bool:
         exists = proceed(*args, **kwargs) and (not args or self._find_size(args[0], 0) is not None)
@@ -176,14 +183,27 @@ class SharedPaths:
         hidden: Collection[str] = ()
         if self.is_training:
             with self._turn():
-                noted = filter(self._notes.may_have, entries)
-                hidden = listings.find_unlisted(self._notes, folder, noted, is_restart=self._config.is_restart)
+                hidden = self._find_unlisted(folder, entries)
         kept = [x for name, x in entries.items() if name not in hidden and not name.startswith(".stretto-")]
-        return kept if isinstance(found, list) else listings.Entries(kept)
+        return kept if isinstance(found, list) else _Entries(kept)
+
+    def _find_unlisted(self, folder: Path, names: Iterable[str]) -> set[str]:
+        """Return what this copy has deleted, and what another one has saved sooner beside this one's files.
+
+        A restarted copy has missed saves, so those of the others are its own too.
+        """
+        noted = [self._notes.read(folder / name) for name in names if self._notes.may_have(name)]
+        may_lag = not self._config.is_restart and any(self._copy in note.writers for note in noted)
+        return {
+            note.path.name
+            for note in noted
+            if self._copy not in (*note.writers, *note.readers) and self._notes.find_others(note.writers)
+            if self._copy in note.removers or (may_lag and note.is_new and self._copy not in note.finders)
+        }
 
     def _stat(self, proceed: Function, /, path: Any, **kwargs: Any) -> Any:
         found = proceed(path, **kwargs)
-        if not (stat.S_ISREG(found.st_mode) and logs.is_named_like_log(path)) or kwargs.get("dir_fd") is not None:
+        if not (stat.S_ISREG(found.st_mode) and _is_named_like_log(path)) or kwargs.get("dir_fd") is not None:
             return found
         kind, (fields, times) = found.__reduce__()
         size = self._find_size(path, found.st_size) or 0
@@ -209,15 +229,15 @@ class SharedPaths:
         raw: Any = getattr(buffer, "raw", buffer)
         raw.name = os.fspath(file)
         if place is None:
-            raw.write = logs.make_leader_writer(self._notes, path, opened.fileno())
+            raw.write = _make_leader_writer(self._notes, path, opened.fileno())
         return opened
 
     def _find_writable(self, note: Note, mode: str) -> Path | None:
         is_text = "b" not in mode
-        has_name = logs.is_named_like_log(note.path)
+        has_name = _is_named_like_log(note.path)
         is_log = is_text and has_name if "w" in mode else is_text or has_name
         if is_log and not note.path.exists():
-            note.hidden_below = sys.maxsize if self.is_training else logs.HEADER_BYTES
+            note.hidden_below = sys.maxsize if self.is_training else _HEADER_BYTES
         if "w" in mode:
             return self._begin_anew(note)
         return self._find_log(note) if is_log else self._versions.find_hidden(note) or note.path  # (as of a download)
@@ -265,7 +285,7 @@ class SharedPaths:
                 return None
             size = path.stat().st_size
         else:
-            size = note.readers.get(self._copy, logs.find_start(note, self._copy) and note.base) or 0
+            size = note.readers.get(self._copy, _find_start(note, self._copy) and note.base) or 0
         is_in_use = bool(self._notes.find_others([note.shown]))
         place = self._choose_place(note)
         if is_in_use or place != path or size < path.stat().st_size:
@@ -393,6 +413,51 @@ class SharedPaths:
                 sys.audit("os.rename", source, target, -1, -1)  # (for the other hooks that follow the script's files)
             link(own, place)
         self._remove(source.unlink, source)
+
+
+class _Entries(Iterator[Any], AbstractContextManager[Any]):
+    """The result of ``os.scandir()`` with these entries."""
+
+    def __init__(self, entries: Iterable[os.DirEntry[Any]]) -> None:
+        self._entries = iter(entries)
+
+    def __next__(self) -> os.DirEntry[Any]:
+        return next(self._entries)
+
+    def close(self, *_: object) -> None:
+        self._entries = iter(())
+
+    __exit__ = close
+
+
+def _is_named_like_log(name: object) -> bool:
+    return isinstance(name, (str, os.PathLike)) and bool(_LOG_NAME.search(os.fsdecode(name)))
+
+
+def _find_start(note: Note, copy: str) -> int | None:
+    """Return how many bytes of another copy's file count for this one; None if it does not exist for it."""
+    size = note.path.stat().st_size
+    if copy in note.readers:
+        return note.readers[copy]
+    if copy in note.removers or size < note.hidden_below:
+        return None
+    return size if note.base is None or note.hidden_below else note.base
+
+
+def _make_leader_writer(notes: Notes, path: Path, descriptor: int) -> Callable[[bytes], int]:
+    """Return a ``write()`` that drops its data until this copy leads. A log may stay open while the leader fails."""
+    leads = False
+    write, is_finalizing = os.write, sys.is_finalizing  # (Python may flush a file after it has cleared the modules)
+
+    def write_if_leading(data: bytes) -> int:
+        nonlocal leads
+        if not (leads or is_finalizing()) and notes.leads:
+            with path.open("a", encoding="ascii") as present:
+                os.dup2(present.fileno(), descriptor, inheritable=False)
+            leads = True
+        return write(descriptor, data) if leads else len(data)
+
+    return write_if_leading
 
 
 def _is_folder(path: Path) -> bool:
