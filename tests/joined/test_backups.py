@@ -18,13 +18,12 @@ from stretto.hooks.messages.leader import TrainingHistory
 from stretto.joined.backup.buckets import check_url, find_run
 from stretto.joined.backup.keeper import BackupKeeper
 from stretto.joined.backup.lost_files import restore_lost
-from stretto.joined.backup.secret_files import SecretFinder
 from stretto.joined.backup.selection import Selection
 from stretto.joined.backup.source import BackupSource, StepNote
 from stretto.joined.backup.store import BackupStore
 from stretto.joined.hosts.on_hosts import can_resume
 from stretto.joined.launch import Launch
-from stretto.joined.machine.backup import FoundBackup, MachineBackup
+from stretto.joined.machine.backup import FoundBackup, MachineBackup, SecretFinder
 from stretto.joined.machine.saving import Saver
 from stretto.joined.saved.header import encode_header, read_header
 from stretto.joined.saved.run import read_run

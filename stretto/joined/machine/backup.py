@@ -7,11 +7,12 @@ import re
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import IO, Final, NamedTuple
 
+from stretto.core.command_secrets import KNOWN_FORMS, find_secrets
 from stretto.core.logging import logger
 from stretto.core.redaction import redact
 from stretto.core.user_messages import CommonWarning, Detail, report
@@ -20,12 +21,12 @@ from stretto.joined.backup.buckets import describe_needs
 from stretto.joined.backup.keeper import BackupKeeper, describe_backup
 from stretto.joined.backup.outgoing import Outgoing
 from stretto.joined.backup.presence import Presence
-from stretto.joined.backup.secret_files import SecretFinder
 from stretto.joined.backup.source import BackupSource, StepNote
 from stretto.joined.backup.store import Backup, BackupStore
 from stretto.joined.backup.upkeep import BucketUpkeep
 from stretto.joined.files import output_folder
 from stretto.joined.files.copy_progress import CopyProgress
+from stretto.joined.files.output_files import Look
 from stretto.joined.launch import Launch
 from stretto.joined.machine.host import ThisHost
 from stretto.joined.result.places import folder_of
@@ -37,6 +38,24 @@ _NOTICE_SECONDS: Final = 3.0
 _LAST_SECONDS: Final = 120.0
 """How long a stopped machine waits for its last backup."""
 _OF_STORES: Final = re.compile(r"(AWS|AZURE|FSSPEC|GCSFS|GOOGLE|HF|OSS)_.*|.*_proxy", re.IGNORECASE)
+_KNOWN_FORMS: Final = tuple(re.compile(form.encode()) for form in KNOWN_FORMS)
+_SEARCHED_BYTES: Final = 16 << 20
+"""Settings precede the tensors of a checkpoint, and the lines of a log."""
+
+
+class SecretFinder:
+    """Finds the files that must not go into a bucket. ``Trainer`` pickles its ``hub_token`` into each checkpoint.
+
+    It knows the ``given`` secrets, and the values of the variables and options that are named like secrets.
+    """
+
+    def __init__(self, given: Iterable[str], environ: Mapping[str, str], command: Sequence[str]) -> None:
+        self._secrets = {os.fsencode(value) for value in (*given, *find_secrets(command, environ)) if value}
+
+    def has_secret(self, look: Look) -> bool:
+        with look.open() as file:
+            text = file.read(_SEARCHED_BYTES)
+        return any(secret in text for secret in self._secrets) or any(form.search(text) for form in _KNOWN_FORMS)
 
 
 class FoundBackup(NamedTuple):
