@@ -18,13 +18,12 @@ import msgspec
 from msgspec import Struct
 
 from stretto.checkpoint.filesystem import FileSystem, open_file_system
-from stretto.checkpoint.retries import StoreFailure
 from stretto.core.decoding import decode_json
 from stretto.core.logging import logger
 from stretto.errors import DataError, StrettoError
 from stretto.hooks.settings import Options
 from stretto.joined.backup.buckets import list_runs
-from stretto.joined.backup.store import hash_command
+from stretto.joined.backup.store import hash_command, read_if_present
 from stretto.joined.launch import Launch
 from stretto.launch.hosts.run import Run
 from stretto.launch.hosts.run_folder import RunFolder
@@ -138,18 +137,7 @@ def _read_heartbeats(system: FileSystem) -> set[float]:
 
 
 def _read(system: FileSystem, path: str) -> bytes:
-    """A missing file is empty."""
-
-    def read() -> bytes:
-        try:
-            with system.open(path) as file:
-                return file.read()
-        except StoreFailure:
-            raise
-        except DataError:
-            return b""
-
-    return in_time(read)
+    return in_time(lambda: read_if_present(system, path))
 
 
 def _write(system: FileSystem, path: str, content: bytes) -> None:

@@ -24,7 +24,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from stretto.checkpoint.filesystem import LocalFolder, RemoteStore, open_file_system
+from stretto.checkpoint.filesystem import FileSystem, LocalFolder, RemoteStore, open_file_system
 from stretto.checkpoint.retries import StoreFailure
 from stretto.core.decoding import decode_json
 from stretto.errors import DataError
@@ -150,12 +150,8 @@ class BackupStore:
 
     def _read_manifest(self, name: str) -> Backup | None:
         try:
-            with self._system.open(name) as file:
-                text = file.read()
-            return decode_json(text, Backup)
-        except StoreFailure:
-            raise
-        except (DataError, msgspec.MsgspecError):
+            return decode_json(read_if_present(self._system, name), Backup)
+        except msgspec.MsgspecError:
             return None
 
     def find_missing(self, backup: Backup) -> list[FolderEntry]:
@@ -217,6 +213,17 @@ def _pop(entries: deque[FolderEntry]) -> FolderEntry | None:
     with suppress(IndexError):
         return entries.popleft()
     return None
+
+
+def read_if_present(system: FileSystem, path: str) -> bytes:
+    """Return the content of a file. A missing one is empty."""
+    try:
+        with system.open(path) as file:
+            return file.read()
+    except StoreFailure:
+        raise
+    except DataError:
+        return b""
 
 
 def _number_of(manifest: str) -> int:
