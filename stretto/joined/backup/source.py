@@ -324,8 +324,7 @@ class BackupSource:
             file.writelines(read_chunks(source, look.size))
         file.flush()
         os.utime(file.fileno(), ns=(look.modified, look.modified))
-        if not look.is_valid():
-            raise OSError(f"{os.fsdecode(look.name)} has changed")
+        look.check()
         return dataclasses.replace(look, path=Path(f"/proc/self/fd/{file.fileno()}"))
 
     def _find_unchanged(self, look: Look) -> FolderEntry | None:
@@ -367,6 +366,5 @@ def _list_sizes(total: int) -> list[int]:
 def _hash_pieces(look: Look) -> list[tuple[str, int]]:
     with look.open() as file:
         pieces = [(digest_of(file, size), size) for size in _list_sizes(look.size)]
-    if not look.is_valid():
-        raise OSError(f"{os.fsdecode(look.name)} has changed")
+    look.check()
     return pieces

@@ -88,9 +88,10 @@ class Look:
     def open(self) -> IO[bytes]:
         return io.BytesIO(self.tail) if self.is_small else self.path.open("rb")
 
-    def is_valid(self) -> bool:
-        """Return whether :meth:`open` still gives the bytes of that moment."""
-        return self.is_small or self.path.stat().st_mtime_ns == self.modified or self.has_grown()
+    def check(self, folder: Path = Path()) -> None:
+        """Raise OSError unless :meth:`open` still gives the bytes of that moment. The error names it in ``folder``."""
+        if not (self.is_small or self.path.stat().st_mtime_ns == self.modified or self.has_grown()):
+            raise OSError(f"{folder / os.fsdecode(self.name)} has changed")
 
     def has_grown(self) -> bool:
         with suppress(OSError):

@@ -132,8 +132,7 @@ def describe_entry(folder: Path, look: Look) -> FolderEntry:
         return FolderEntry(look.name, kind="skipped", reason="not a regular file")
     with look.open() as source:
         digest = digest_of(source, look.size)
-    if not look.is_valid():
-        raise OSError(f"{folder / os.fsdecode(look.name)} has changed")
+    look.check(folder)
     return FolderEntry(look.name, look.size, look.modified, look.mode, digest)
 
 
