@@ -22,7 +22,7 @@ from .passes import DataProgress, Pass
 from .random_streams import is_main_thread
 from .shards import LateSampler, Seat, StreamShard, divide, find_rest, is_divided_by_samples, restored_batches
 from .slices import Slices
-from .sources import Source, Sources, batch_samplers_of, dataset_of, sampler_of
+from .sources import Source, Sources, batch_samplers_of, dataset_of, sampler_of, withholds
 
 _END: Final[Any] = object()
 
@@ -118,6 +118,7 @@ class Loaders:
 
     def _begin(self, current: Pass, layers: list[Any]) -> None:
         self.on_start(current)
+        self._note_evaluation(current)
         if not current.divided:
             return
         self._measure(current, layers)
@@ -125,6 +126,22 @@ class Loaders:
         self.seat.streams.note_set_up()
         if current.source.trains and is_main_thread():
             self.seat.streams.end_pause()
+
+    def _note_evaluation(self, current: Pass) -> None:
+        """A loader that has never trained and is iterated without gradients serves for evaluation."""
+        source = current.source
+        if current.has_gradients or self.sources.choice != "auto":
+            return
+        if current.divided and withholds(self.seat, source):
+            return
+        if not self.seat.has_shard:
+            source.evaluates = not source.trains
+        elif self.progress.steps and not source.trains:
+            source.evaluates = True
+            if source.divided:
+                source.divided = False
+        elif source.is_in_order and not source.divided:
+            source.evaluates = True
 
     def _measure(self, current: Pass, layers: list[Any]) -> None:
         """Find out how the batches of a rank cover the shard of its machine."""

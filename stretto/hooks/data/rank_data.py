@@ -37,7 +37,6 @@ from .single_batch import load_batch
 from .slice_loading import can_load_again
 from .slices import Slices
 from .sources import Source, Sources
-from .watch import Watch
 
 
 class RankData:
@@ -66,8 +65,7 @@ class RankData:
         self.on_epoch_end: Callable[[], None] = lambda: None
         """Called on all ranks when the script asks the training pass for a batch after its last one."""
         self.find_turn_obstacle: Callable[[], str] = lambda: NO_LOADER
-        self._watch = Watch(self._seat, self._sources, self.progress)
-        self.shuffle = ShuffleState(self._seat, self.progress, self._watch)
+        self.shuffle = ShuffleState(self._seat, self.progress)
         say = DataWarnings(say).say_once
         self._choices = ChoiceChecks(self._seat, self._sources, self.progress, say, is_trusted=is_trusted)
         self._resumes = ResumeChecks(self._seat, self.progress, self._bookmark, say, is_trusted=is_trusted)
@@ -88,7 +86,7 @@ class RankData:
             self.slices,
             self.loading,
             self._on_divide,
-            self._on_start,
+            self._choices.on_start,
             self._on_finish,
         )
         patches.install(loaders, self._say)
@@ -158,12 +156,27 @@ class RankData:
         Raises:
             UsageError: a loader that is not divided trains.
         """
-        used = self._watch.on_step(self._choices.warn_of_length)
+        used = self._count_step()
         self.comparisons.on_step(used)
         if self._sources.choice != "own":
             self._choices.on_step(used)
             self._bookmark.on_step(used)
             self._resumes.on_step()
+
+    def _count_step(self) -> list[Pass]:
+        """Return the passes that may have fed this step, and keep the random streams in step with the epochs."""
+        self.streams.on_step()
+        former = self.progress.leading
+        for wrong_guess in self._sources.on_step(self.progress.open_sources):
+            self.progress.forget(wrong_guess)
+            self._choices.warn_of_length(wrong_guess)
+        used = self.progress.on_step()
+        if (leading := self.progress.leading) is not None and leading.divided:
+            if leading is not former:
+                self.streams.on_epoch(leading.order.seed)
+            elif leading in used:  # Lightning and Trainer ask for no batch after the last one
+                self._pause_after(leading)
+        return used
 
     def on_resume(self, global_step: int) -> None:
         """Note, after the step with this number, that the training has begun with an optimizer's saved state."""
@@ -190,9 +203,11 @@ class RankData:
     def _follow_seed(self, order: DataOrder) -> None:
         self.streams.give_up_orders()
         if order.epoch == self.progress.epoch:
-            if self._watch.adopt_seed(order.seed):
+            if self.shuffle.adopt_seed(order.seed):
                 self.comparisons.on_adopted_seed()
-            self._watch.leave_own_shuffle()
+            if (current := self.progress.leading) is not None and self.streams.may_keep_orders:
+                # The script's generator gives the machines different orders, so the rest follows from the seed.
+                current.order.redraw(None)
 
     def describe(self) -> DataState:
         """Return what the machines compare and count."""
@@ -296,12 +311,12 @@ class RankData:
         self.comparisons.on_divide(source, loader)
         self.collators.on_divide(source, loader)
 
-    def _on_start(self, current: Pass) -> None:
-        self._choices.on_start(current)
-        self._watch.on_start(current)
-
     def _on_finish(self, current: Pass) -> None:
         if self.progress.has_ended(current):
             self.on_epoch_end()
-        self._watch.pause_after(current)
+        self._pause_after(current)
         self._choices.on_finish(current)
+
+    def _pause_after(self, current: Pass) -> None:
+        if self.progress.may_end_training(current):
+            self.streams.pause(self.progress.epoch, current.finished)

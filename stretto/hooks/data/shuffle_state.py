@@ -20,17 +20,15 @@ from ..shared.reasons import Cause, because
 from .loop_draws import Gap, LoopDraws
 from .passes import DataProgress, Pass
 from .shards import Seat
-from .watch import Watch
 
 
 class ShuffleState:
     """Describes the shuffle of shared steps as JSON, or replaces it with the leader's of the same step."""
 
-    def __init__(self, seat: Seat, progress: DataProgress, watch: Watch) -> None:
+    def __init__(self, seat: Seat, progress: DataProgress) -> None:
         self._streams = seat.streams
         self._training = seat.controller.training
         self._progress = progress
-        self._watch = watch
         self.draws = LoopDraws(seat, progress)
 
     def describe(self) -> str:
@@ -80,8 +78,19 @@ class ShuffleState:
             for device, own in zip(USED_DEVICES.list_generators(), map(_from_text, state[kind].split()), strict=False):
                 device.set_rng_state(own)
         if (current := self._progress.leading) is not None and "seed" in state:
-            self._watch.adopt_seed(state["seed"])
+            self.adopt_seed(state["seed"])
             self._reorder(current, _from_text(state["drawn_from"]) if "drawn_from" in state else None)
+
+    def adopt_seed(self, seed: int | None) -> bool:
+        """Give a resumed script the run's orders from the next epoch on. Return whether it had other orders."""
+        current = self._progress.leading
+        if current is None or current.order.seed in (None, seed):
+            return False
+        current.order.seed = seed
+        current.order.is_epoch = False
+        current.order.count_as_epoch(has_ended=current.drew_last)
+        self._streams.on_epoch(seed)
+        return True
 
     def _reorder(self, current: Pass, drawn_from: torch.Tensor | None) -> None:
         order = current.order

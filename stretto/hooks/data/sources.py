@@ -16,7 +16,7 @@ from .choice import named_loaders
 from .digests import length_of
 from .orders import Order, Seeds
 from .random_streams import RandomStreams
-from .shards import is_accelerate_wrapper
+from .shards import Seat, is_accelerate_wrapper
 
 PATIENCE: Final = 3
 """After this number of steps it is clear which loaders train."""
@@ -204,6 +204,11 @@ class Sources:
             except TypeError:  # a list; its id must not be used again
                 self._kept.append(dataset)
         return self._by_dataset[id(dataset)]
+
+
+def withholds(seat: Seat, source: Source) -> bool:
+    """Return whether a divided pass over this source lacks samples."""
+    return seat.has_shard or (seat.controller.division.cut is not None and source.trains)
 
 
 def _has_test_loader(source: Source, others: list[Source]) -> bool:

@@ -9,8 +9,7 @@ from typing import Final
 from ...shared.errors import UsageError
 from ..passes import DataProgress, Pass
 from ..shards import Seat
-from ..sources import PATIENCE, Source, Sources
-from ..watch import withholds
+from ..sources import PATIENCE, Source, Sources, withholds
 
 _STEPS_FOR_NAMED: Final = 32
 
