@@ -7,6 +7,7 @@ step, but with constant noise, and with the running statistics in batch norm.
 
 from __future__ import annotations
 
+import copy
 import math
 import time
 from collections.abc import Callable, Iterator
@@ -28,12 +29,16 @@ from ..intercept.tensors import enter_dispatch_mode
 from ..shared.devices import wait_for
 from ..shared.torch_internals import NormBase, has_backward_hooks, has_process_group, without_dispatch_modes
 from .constant_noise import ConstantNoise, CopiedGenerators
+from .terms import Term
 from .trial_slices import TrialSlices
+from .weighing import scale_terms
+from .weights import Reference
 
-Weigh: TypeAlias = Callable[[Tensor, Fill, ExitStack], float]
-"""Prepares the backward pass of a slice's loss, and returns its weight."""
+_Match: TypeAlias = Callable[[Tensor], tuple[Reference, list[Term]] | None]
+"""Returns the terms of a loss with their reference, if its formula was tested."""
 _Sketches: TypeAlias = dict[Tensor, Tensor]
 
+INNER_SUM: Final = "its model returns a sum over the batch"
 _SCALES: Final = (2.0**14, 1.0)
 """For the slices' losses; float16 may need the second. The batch has 1, so a hook that clips makes them differ."""
 _LEAST_SCALE_IN_FLOAT16: Final = 2.0**8
@@ -54,12 +59,14 @@ class GradientComparison:
     """The comparisons for one ``loss`` of the script, after its backward pass. ``devices`` are those of its batch."""
 
     def __init__(
-        self, forward: ForwardPass, loss: Tensor, devices: list[torch.device | None], filling: Filling
+        self, forward: ForwardPass, loss: Tensor, devices: list[torch.device | None], filling: Filling, match: _Match
     ) -> None:
         self._forward = forward
         self._loss = loss
         self._devices = devices
         self._filling = filling
+        self._match = match
+        self._follows_sizes = False  # The reading of the latest comparison.
         self._noise = ConstantNoise()
         held = [p for module in forward.modules for p in nn.Module.parameters(module)]
         self._parameters = [*dict.fromkeys(p for p in (*held, *forward.older_tensors) if p.requires_grad and p.is_leaf)]
@@ -94,48 +101,60 @@ class GradientComparison:
             if has_process_group() and is_trained and _may_communicate(module):
                 raise RepeatError(f"{type(module).__name__} may communicate with other ranks")
 
-    def compare(self, trial: TrialSlices, layout: Layout | None, weigh: Weigh, *, follows_sizes: bool) -> None:
+    def compare(self, trial: TrialSlices, layout: Layout | None, *, may_resize: bool) -> None:
         """Compare slices that are filled by this ``layout``, or without one stay short.
+
+        A recording does not tell a constant from ``x.size(1)``. So if sizes differ, either reading may match.
 
         Raises:
             MismatchError: the gradients differ.
             RepeatError: they cannot be compared.
         """
+        readings = [False, True] if may_resize or layout is None else [False]
+        for follows_sizes in readings:
+            self._follows_sizes = follows_sizes
+            try:
+                return self._compare(trial, layout)
+            except MismatchError:
+                if follows_sizes == readings[-1]:
+                    raise
+
+    def _compare(self, trial: TrialSlices, layout: Layout | None) -> None:
+        learned: dict[Reference, Reference] = {}
         self._noise.samples = {*(sizes := [own for own, _ in trial.slices]), sum(sizes)}
         for scale in _SCALES:
             with self._repeating(None):
-                loss = self._run(trial.whole, follows_sizes=follows_sizes)
+                loss = self._run(trial.whole)
                 least = _LEAST_SCALE_IN_FLOAT16 if torch.float16 in self._noise.dtypes else 1.0
                 whole = self._sketch(loss, min(scale, least))
             if not 0 < _measure(whole) < math.inf:
                 continue
             try:
-                parts = self._sketch_slices(trial, layout, weigh, scale, follows_sizes=follows_sizes)
+                parts = self._sketch_slices(trial, layout, learned, scale)
             except (MismatchError, torch.cuda.OutOfMemoryError):
                 raise
             except Exception as error:
                 raise MismatchError(f"its forward pass raises {type(error).__name__} on a slice") from error
             if all(math.isfinite(_measure(part)) for part in parts):
                 self._judge(whole, parts)
+                for reference, twin in learned.items() if layout is not None else ():
+                    reference.adopt(twin)
                 return
         raise RepeatError("its gradients were zero or not finite")
 
-    def time_slice(self, trial: TrialSlices, layout: Layout, *, follows_sizes: bool) -> tuple[float, ...]:
+    def time_slice(self, trial: TrialSlices, layout: Layout) -> tuple[float, ...]:
         """Return the seconds of the batch and of its first slice. Call it after :meth:`compare`."""
         size = sum(own for own, _ in trial.slices)
         own, short = trial.slices[0]
         passes = [(trial.whole, None), (fill_up(layout, own, size, short), Fill(own, size))]
-        return tuple(
-            min(self._time_pass(batch, fill, follows_sizes=follows_sizes) for _ in range(_TIMED_PASSES))
-            for batch, fill in passes
-        )
+        return tuple(min(self._time_pass(batch, fill) for _ in range(_TIMED_PASSES)) for batch, fill in passes)
 
-    def _time_pass(self, batch: Any, fill: Fill | None, *, follows_sizes: bool) -> float:
+    def _time_pass(self, batch: Any, fill: Fill | None) -> float:
         try:
             with self._forward.isolated(), self._filling.repeating(fill):
                 inputs = self._place(batch)
                 begun = self._read_clock()
-                loss = self._forward.run(inputs, follows_sizes=follows_sizes, prepare=_restore)
+                loss = self._forward.run(inputs, follows_sizes=self._follows_sizes, prepare=_restore)
                 self._filling.pause()
                 differentiate(loss, 1.0)
                 return self._read_clock() - begun
@@ -149,7 +168,7 @@ class GradientComparison:
         return time.perf_counter()
 
     def _sketch_slices(
-        self, trial: TrialSlices, layout: Layout | None, weigh: Weigh, scale: float, *, follows_sizes: bool
+        self, trial: TrialSlices, layout: Layout | None, learned: dict[Reference, Reference], scale: float
     ) -> list[_Sketches]:
         """Return their summands in the all-reduce."""
         size = sum(own for own, _ in trial.slices)
@@ -159,13 +178,25 @@ class GradientComparison:
             if (batch := short if layout is None else fill_up(layout, own, size, short)) is None:
                 raise MismatchError("its collate_fn gives a slice another form than a batch")
             with self._repeating(None if layout is None else fill), ExitStack() as hooks:
-                loss = self._run(batch, follows_sizes=follows_sizes)
+                loss = self._run(batch)
                 with without_dispatch_modes():
-                    weight = weigh(loss, fill, hooks)
+                    weight = self._weigh(loss, fill, learned, hooks)
                 if weight:
                     found.append((weight, self._sketch(loss, scale)))
         total = sum(weight for weight, _ in found)
         return [{p: x * weight / total for p, x in sketches.items()} for weight, sketches in found]
+
+    def _weigh(self, loss: Tensor, fill: Fill, learned: dict[Reference, Reference], hooks: ExitStack) -> float:
+        """Prepare the backward pass of a slice's loss, and return its weight. Only a copy of its reference learns."""
+        if (found := self._match(loss)) is None:
+            return fill.own
+        reference, terms = found
+        twin = learned.setdefault(reference, copy.deepcopy(reference))
+        weights = twin.compare(terms, fill.own, is_padded=True, filled=self._filling.batch)
+        if self._filling.batch is not None and (weights.doubt or weights.has_inner_sum):
+            raise MismatchError(weights.doubt or INNER_SUM)
+        scale_terms(terms, weights, fill.fraction, hooks)
+        return fill.own if weights.count is None else weights.count
 
     def _judge(self, whole: _Sketches, parts: list[_Sketches]) -> None:
         """A single parameter may be ten times as far off as all together."""
@@ -185,8 +216,9 @@ class GradientComparison:
         with self._forward.isolated(), self._noise, self._filling.repeating(fill):
             yield
 
-    def _run(self, batch: Any, *, follows_sizes: bool) -> Tensor:
-        loss = self._forward.run(self._place(batch), follows_sizes=follows_sizes, prepare=_restore_without_statistics)
+    def _run(self, batch: Any) -> Tensor:
+        inputs = self._place(batch)
+        loss = self._forward.run(inputs, follows_sizes=self._follows_sizes, prepare=_restore_without_statistics)
         self._filling.pause()
         return loss
 

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import copy
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -20,23 +19,20 @@ from ..data.passes import Pass
 from ..data.rank_data import RankData
 from ..filling.layouts import Layout, fits, has_rows, list_rows
 from ..filling.loop import Filling
-from ..filling.rows import Fill
 from ..intercept import points
 from ..shared.features import Feature
 from ..shared.torch_internals import without_modes
 from ..shared.unrecorded import unrecorded
-from .comparison import GradientComparison, MismatchError
+from .comparison import INNER_SUM, GradientComparison, MismatchError
 from .findings import Findings
 from .row_search import RowSearch
 from .trace import Trace
 from .trial_slices import TrialSlices, collate_slices, take_rows
-from .weighing import scale_terms
 from .weights import Reference
 
 # A loss that has passed a comparison gets another only while all of them have taken less than one of these.
 _PART_OF_TIME: Final = 0.005
 _FREE_SECONDS: Final = 1.0
-_INNER_SUM: Final = "its model returns a sum over the batch"
 _PYTHON_DATA: Final = "values of the batch pass through Python or NumPy"
 
 
@@ -156,7 +152,7 @@ class LoopTest:
         if self._recording is None:
             return
         if self._search is not None:
-            inner_sum = _INNER_SUM if reference.may_have_inner_sum else ""
+            inner_sum = INNER_SUM if reference.may_have_inner_sum else ""
             findings.fill_obstacle = findings.fill_obstacle or self._search.obstacle or inner_sum
             self._filling.has_masks |= reference.may_have_masks
         begun = time.monotonic()
@@ -191,21 +187,25 @@ class LoopTest:
         if not has_rows(layout) or (findings.fill_obstacle and not self._allows_short):
             raise RepeatError(findings.fill_obstacle)
 
-        comparison = GradientComparison(forward, loss, batch.devices, self._filling)
+        match = partial(findings.match, ordinal=ordinal)
+        comparison = GradientComparison(forward, loss, batch.devices, self._filling, match)
         with comparison.prepared(batch.content, None if self._updates else self._own_loss):
             trial = take_rows(batch.content, layout, batch.samples)
             collated = self._collate_anew(batch, layout)
             has_other_sizes = collated is not None and collated.has_other_shapes(layout)
             if collated is not None and collated.has_other_numbers(layout):
                 raise MismatchError("its collate_fn returns a number that depends on the size of the batch")
-            compare = partial(self._try, comparison, collated if collated and has_other_sizes else trial)
+            trial = collated if collated and has_other_sizes else trial
+            fills = not findings.fill_obstacle
             try:
-                compare(None if findings.fill_obstacle else layout, findings, ordinal, may_resize=has_other_sizes)
+                comparison.compare(trial, layout if fills else None, may_resize=has_other_sizes)
+                if fills and not self._allows_short and ordinal not in findings.pass_seconds:
+                    findings.pass_seconds[ordinal] = comparison.time_slice(trial, layout)
             except MismatchError as error:
                 if findings.fill_obstacle or not self._allows_short:
                     raise
                 findings.fill_obstacle = str(error)
-                compare(None, findings, ordinal, may_resize=True)
+                comparison.compare(trial, None, may_resize=True)
             findings.ignores_padding |= has_other_sizes
 
     def _collate_anew(self, batch: _WholeBatch, layout: Layout) -> TrialSlices | None:
@@ -220,49 +220,3 @@ class LoopTest:
         if len(list_tensors([x for _, x in list_rows(layout, batch.content)])) < len(list_tensors(batch.content)):
             raise MismatchError("a tensor of its batch has no row for each sample")
         return None
-
-    def _try(
-        self,
-        comparison: GradientComparison,
-        trial: TrialSlices,
-        layout: Layout | None,
-        findings: Findings,
-        ordinal: int,
-        *,
-        may_resize: bool,
-    ) -> None:
-        """A recording does not tell a constant from ``x.size(1)``. So if sizes differ, either reading may match."""
-        readings = [False, True] if may_resize or layout is None else [False]
-        for follows_sizes in readings:
-            learned: dict[Reference, Reference] = {}
-            try:
-                weigh = partial(self._weigh, findings, ordinal, learned)
-                comparison.compare(trial, layout, weigh, follows_sizes=follows_sizes)
-            except MismatchError:
-                if follows_sizes == readings[-1]:
-                    raise
-                continue
-            for reference, twin in learned.items() if layout is not None else ():
-                reference.adopt(twin)
-            if layout is not None and not self._allows_short and ordinal not in findings.pass_seconds:
-                findings.pass_seconds[ordinal] = comparison.time_slice(trial, layout, follows_sizes=follows_sizes)
-            return
-
-    def _weigh(
-        self,
-        findings: Findings,
-        ordinal: int,
-        learned: dict[Reference, Reference],
-        loss: Tensor,
-        fill: Fill,
-        hooks: ExitStack,
-    ) -> float:
-        if (found := findings.match(loss, ordinal)) is None:
-            return fill.own
-        reference, terms = found
-        twin = learned.setdefault(reference, copy.deepcopy(reference))
-        weights = twin.compare(terms, fill.own, is_padded=True, filled=self._filling.batch)
-        if self._filling.batch is not None and (weights.doubt or weights.has_inner_sum):
-            raise MismatchError(weights.doubt or _INNER_SUM)
-        scale_terms(terms, weights, fill.fraction, hooks)
-        return fill.own if weights.count is None else weights.count
