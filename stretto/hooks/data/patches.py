@@ -1,4 +1,4 @@
-"""The handlers of ``DataLoader``, ``random_split``, Accelerate's loaders and torchdata's loader."""
+"""The handlers of ``DataLoader``, ``random_split``, and the loaders of Accelerate, torchdata and Keras."""
 
 from __future__ import annotations
 
@@ -19,7 +19,6 @@ from ..shared.seeds import derive_seed
 from ..shared.unrecorded import unrecorded
 from .digests import length_of
 from .fastai import patch_fastai
-from .keras import patch_keras
 from .lazy_batches import OwnIndices
 from .loaders import Loaders
 from .passes import Pass
@@ -33,7 +32,7 @@ def install(loaders: Loaders, say: Callable[[str], None]) -> None:
     patches.patch_pytorch()
     when_imported("accelerate.data_loader", fall_back(patches.patch_accelerate, say))
     when_imported("fastai.data.load", fall_back(partial(patch_fastai, loaders), say))
-    when_imported("keras.src.trainers.data_adapters", fall_back(patch_keras, say))
+    when_imported("keras.src.trainers.data_adapters", fall_back(_patch_keras, say))
 
 
 class _Patches:
@@ -183,3 +182,16 @@ def _adopt(current: Pass | None, loader: Any) -> Pass | None:
         if (length := length_of(loader)) is not None:
             current.length = length + sum(getattr(each, "skip_batches", 0) for each in batch_samplers_of(loader)[:-1])
     return current
+
+
+def _patch_keras(module: Any) -> None:
+    """Let it keep one loader for its data. It would make a new dataset for each pass, which looks like other data."""
+    for adapter in (module.ArrayDataAdapter, module.TFDatasetAdapter):
+        replace(adapter, "get_torch_dataloader", _keep_loader)
+
+
+def _keep_loader(original: Function, adapter: Any) -> Any:
+    own = vars(adapter)
+    if "_stretto_loader" not in own:
+        own["_stretto_loader"] = original(adapter)
+    return own["_stretto_loader"]
