@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from torch import nn
 from torch.utils.data import DataLoader
@@ -24,7 +25,6 @@ from .bookmark import Bookmark
 from .checks.choices import ChoiceChecks
 from .checks.collators import SlicedCollators
 from .checks.comparisons import Comparisons
-from .checks.notes import DataWarnings
 from .checks.resumes import ResumeChecks
 from .interleaving import Interleaving
 from .lazy_loading import LazyLoading
@@ -37,6 +37,8 @@ from .single_batch import load_batch
 from .slice_loading import can_load_again
 from .slices import Slices
 from .sources import Source, Sources
+
+_MAX_WARNINGS: Final = 8
 
 
 class RankData:
@@ -66,7 +68,7 @@ class RankData:
         """Called on all ranks when the script asks the training pass for a batch after its last one."""
         self.find_turn_obstacle: Callable[[], str] = lambda: NO_LOADER
         self.shuffle = ShuffleState(self._seat, self.progress)
-        say = DataWarnings(say).say_once
+        say = _limit_warnings(say)
         self._choices = ChoiceChecks(self._seat, self._sources, self.progress, say, is_trusted=is_trusted)
         self._resumes = ResumeChecks(self._seat, self.progress, self._bookmark, say, is_trusted=is_trusted)
         self.comparisons = Comparisons(self._seat, self.progress, say, is_trusted=is_trusted)
@@ -320,3 +322,15 @@ class RankData:
     def _pause_after(self, current: Pass) -> None:
         if self.progress.may_end_training(current):
             self.streams.pause(self.progress.epoch, current.finished)
+
+
+def _limit_warnings(say: Callable[[str], None]) -> Callable[[str], None]:
+    said: set[str] = set()
+
+    def say_once(line: str) -> None:
+        gist = re.sub(r"loader \d+", "", line)  # some scripts make a new dataset for each epoch
+        if gist not in said and len(said) < _MAX_WARNINGS:
+            said.add(gist)
+            say(line)
+
+    return say_once
