@@ -30,6 +30,7 @@ from .checks.probes import has_position
 from .lazy_batches import LazyBatch, LazyIterator, can_defer
 from .passes import Pass
 from .random_streams import RandomStreams
+from .slice_loading import can_load_again
 from .sources import Source, Sources
 
 _Choose: TypeAlias = Callable[[int], range | None]
@@ -117,7 +118,7 @@ class LazyLoading:
     def find_obstacle(self, loader: DataLoader[Any]) -> str:
         """Return why a replay must load its batches, to get the same later ones; empty if it need not."""
         source = self._sources.of(loader)
-        if not can_defer(loader) or loader.batch_sampler is None or source.is_stream or has_position(loader.dataset):
+        if source.is_stream or not can_load_again(loader):
             return _HAS_POSITION
         trains = source.divided or source.trains
         if trains and not (self._is_repeatable(source) and self._controller.division.is_in_lockstep):
@@ -164,24 +165,22 @@ class LazyLoading:
             return False
         if deferral.evaluates:
             return not deferral.is_lazy
-        if not self._is_repeatable(source):
-            self.explain(_HAS_STATE)
-            return False
-        if self._collators_count.get(source):
-            self.explain("the collate_fn counts its calls")
-            return False
+        obstacle = ""
         is_ready = current.divided and (loader.num_workers > 0 or source in self._collators_count)
-        return is_ready and self._may_skip_collator(source, loader)
+        if not self._is_repeatable(source):
+            obstacle = _HAS_STATE
+        elif self._collators_count.get(source):
+            obstacle = "the collate_fn counts its calls"
+        elif is_ready:
+            obstacle = self._find_dependence(source, loader)
+        if obstacle:
+            self.explain(obstacle)
+        return is_ready and not obstacle
 
     def _find_dependence(self, source: Source, loader: DataLoader[Any]) -> str:
         if source not in self._dependences:
             self._dependences[source] = find_dependence(loader, self._streams)
         return self._dependences[source]
-
-    def _may_skip_collator(self, source: Source, loader: DataLoader[Any]) -> bool:
-        if reason := self._find_dependence(source, loader):
-            self.explain(reason)
-        return not reason
 
     def _draw(self, one: _PassIterator) -> Any:
         deferral = self._deferral
@@ -251,9 +250,7 @@ class _PassIterator:
         return len(self.inner)
 
     def __getattr__(self, name: str) -> Any:
-        if "inner" not in vars(self):  # while it is copied
-            raise AttributeError(name)
-        return getattr(self.inner, name)
+        return getattr(vars(self).get("inner"), name)  # (a copy has no attributes at first)
 
 
 def _has_generator(collator: object, depth: int = _WRAPPERS) -> bool:
