@@ -22,20 +22,16 @@ class SeededGenerators:
 
     @contextmanager
     def active(self, *, on_cpu: bool = True) -> Iterator[None]:
-        with self._cpu if on_cpu else nullcontext(), self._on_devices():
-            yield
-
-    @contextmanager
-    def _on_devices(self) -> Iterator[None]:
-        of_script = [device.get_rng_state() for device in self._devices]
-        for number, device in enumerate(self._devices):
-            if self._device_states:
-                device.set_rng_state(self._device_states[number])
-            else:
-                device.manual_seed(derive_seed(self._seed, number) if number else self._seed)
-        try:
-            yield
-        finally:
-            self._device_states = [device.get_rng_state() for device in self._devices]
-            for device, state in zip(self._devices, of_script, strict=True):
-                device.set_rng_state(state)
+        with self._cpu if on_cpu else nullcontext():
+            of_script = [device.get_rng_state() for device in self._devices]
+            for number, device in enumerate(self._devices):
+                if self._device_states:
+                    device.set_rng_state(self._device_states[number])
+                else:
+                    device.manual_seed(derive_seed(self._seed, number) if number else self._seed)
+            try:
+                yield
+            finally:
+                self._device_states = [device.get_rng_state() for device in self._devices]
+                for device, state in zip(self._devices, of_script, strict=True):
+                    device.set_rng_state(state)

@@ -164,14 +164,10 @@ class LateSampler:
 
     def __iter__(self) -> Iterator[Any]:
         batches = iter(self._current())
-        return batches if self._cursor is None else _follow(self._cursor(), batches)
+        return batches if self._cursor is None else map(self._cursor().take, repeat(partial(next, batches)))
 
     def __len__(self) -> int:
         return len(self._current())
-
-
-def _follow(cursor: Cursor, batches: Iterator[Any]) -> Iterator[Any]:
-    return map(cursor.take, repeat(partial(next, batches)))
 
 
 @dataclass
