@@ -21,8 +21,6 @@ from torch.utils.data import (
     DistributedSampler,
 )
 
-from stretto.hooks.data.passes import Place
-
 
 @pytest.mark.parametrize("seedable", [False, True])
 def test_the_division_lies_beneath_accelerates_ranks(accelerate, seedable):
@@ -54,7 +52,7 @@ def test_the_division_lies_beneath_skip_first_batches(accelerate, kind):
     whole, resumed = run(skipping(0)), run(skipping(3))
     assert resumed.batches == whole.batches[3:]
     assert (whole.ends, resumed.ends) == ([7], [4])
-    assert resumed.division.place == Place(0, 7, 7, 4, True)
+    assert resumed.place == (0, 7, 7, 4, True)
 
 
 @pytest.mark.slow
@@ -93,7 +91,7 @@ def test_a_stateful_loader_resumes_inside_its_share(kind, workers, shares):
     assert_each_sample_once_per_epoch(ranks, DATA)
     rank = run(resumed, shares=shares)
     assert rank.batches == ranks[0].batches[3:]
-    assert (rank.ends, rank.division.place) == ([4], Place(0, 7, 7, 4, True))
+    assert (rank.ends, rank.place) == ([4], (0, 7, 7, 4, True))
 
 
 @pytest.mark.sampled(1)

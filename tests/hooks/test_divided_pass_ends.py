@@ -13,8 +13,6 @@ from torch.utils.data import (
     DataLoader,
 )
 
-from stretto.hooks.data.passes import Place
-
 
 def test_the_last_step_of_an_accumulating_loop_ends_the_pass():
     def script(rank):
@@ -49,7 +47,7 @@ def test_a_look_at_a_batch_or_an_evaluation_on_one_rank_changes_no_end():
         for batch in training:
             rank.step(batch)
             next(iter(training)), next(iter(validation))
-        assert rank.division.place == Place(0, 7, 7, 4, False)
+        assert rank.place == (0, 7, 7, 4, False)
 
     assert run(script).ends == [7]
 

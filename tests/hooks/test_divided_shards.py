@@ -25,7 +25,6 @@ from torch.utils.data import (
 )
 
 from stretto.errors import UsageError
-from stretto.hooks.data.passes import Place
 
 
 @pytest.mark.slow
@@ -39,8 +38,7 @@ def test_machines_train_each_sample_once_per_epoch_in_a_new_order_and_know_the_l
         steps = len(rank.batches) // 2
         assert length in (steps, None)
         assert rank.ends == [steps, 2 * steps]
-        assert rank.division.place.epoch == 1
-        assert rank.division.place.batches == steps
+        assert rank.place[:2] == (1, steps)
         assert set(epochs[0]) != set(epochs[1])
         return epochs
 
@@ -76,7 +74,7 @@ def test_a_distributed_sampler_is_divided_for_different_numbers_of_ranks():
                 sampler.set_epoch(epoch)
                 epochs.append(rank.train(loader))
             assert len(list(sampler)) == 48 // count
-            assert rank.division.place == Place(6, 6 // count, 6 // count, 4, False)
+            assert rank.place == (6, 6 // count, 6 // count, 4, False)
             return epochs
 
         return script

@@ -47,7 +47,7 @@ def train(make, steps, left_out=0, ticks=lambda step: 1, also=lambda optimizer, 
         assert optimizer.param_groups[0]["lr"] == used[-1]
         optimizer.step()
         rates.restore()
-        division.place, division.left_out_steps = SimpleNamespace(epoch=step // 5), left_out
+        division.progress, division.left_out_steps = SimpleNamespace(epoch=step // 5), left_out
         schedules.on_step()
         for _ in range(ticks(step)):
             scheduler.step()
@@ -154,7 +154,7 @@ def divide(make, steps, kind=torch.optim.Adam):
     for scheduler in schedulers:
         schedules.add(scheduler)
     for step in range(steps):
-        division.place = SimpleNamespace(epoch=step // 50)
+        division.progress = SimpleNamespace(epoch=step // 50)
         optimizer.step(), schedules.on_step(), tick(step)
     return said
 

@@ -43,6 +43,14 @@ class Rank:
         if self.division.ends_epoch:
             self.ends.append(len(self.batches))
 
+    @property
+    def place(self):
+        """The epoch, its batches so far and in all, their size, and whether the script has resumed inside one."""
+        progress = self.division.progress
+        current = progress.leading
+        batches = current.skipped + current.drawn
+        return progress.epoch, batches, current.length, current.batch_size, progress.resumed_inside_epoch
+
     def train(self, loader):
         """Make a pass, and return its samples."""
         first = len(self.batches)

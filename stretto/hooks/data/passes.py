@@ -22,19 +22,6 @@ _SAMPLED_STEPS: Final = range(2, 8)
 _SAMPLED_BATCHES: Final = 3
 
 
-@dataclass(frozen=True)
-class Place:
-    """Where this machine is in its training data. A script without a training loader has the defaults."""
-
-    epoch: int = 0
-    batches: int = 0
-    """Drawn in this epoch, with those that a resume has skipped."""
-    batches_per_epoch: int | None = None
-    batch_size: int | None = None
-    """Of one rank."""
-    resumed_inside_epoch: bool = False
-
-
 @dataclass(eq=False)
 class Pass:
     """One iteration over a loader."""
@@ -96,7 +83,7 @@ class DataProgress:
 
     def __init__(self) -> None:
         self.steps = self.batches = self.stepping_thread = 0
-        self.epoch = -1
+        self.epoch = 0
         self.leading: Pass | None = None
         """The training pass that counts the epochs."""
         self.latest: Pass | None = None
@@ -187,8 +174,8 @@ class DataProgress:
                 self.batches_per_step = max(1, leading.drawn - leading.drawn_at_last_step)
         else:
             self.resumed_inside_epoch |= self.leading is None and leading.skipped > 0
+            self.epoch = max(0 if self.leading is None else self.epoch + 1, leading.first_epoch)
             self.leading = leading
-            self.epoch = max(self.epoch + 1, leading.first_epoch)
         if not self.samples and len(set(leading.contents)) == _SAMPLED_BATCHES:  # constant batches tell nothing
             self.samples = digest(leading.contents)
         self.ends_epoch = _is_reliable(leading) and _has_no_further_step(leading)
@@ -234,13 +221,6 @@ class DataProgress:
         if (current := self.leading) is None or current.samples is None or not current.source.size:
             return 0
         return -(-current.source.size // current.stride)
-
-    @property
-    def place(self) -> Place:
-        if (current := self.leading) is None:
-            return Place()
-        batches = current.skipped + current.drawn
-        return Place(self.epoch, batches, current.length, current.batch_size, self.resumed_inside_epoch)
 
 
 def _is_reliable(current: Pass) -> bool:

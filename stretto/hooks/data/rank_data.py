@@ -29,7 +29,7 @@ from .checks.resumes import ResumeChecks
 from .interleaving import Interleaving
 from .lazy_loading import LazyLoading
 from .loaders import Loaders
-from .passes import DataProgress, Pass, Place
+from .passes import DataProgress, Pass
 from .random_streams import CommonState, RandomStreams, is_pool_worker, seed_process
 from .shards import Seat
 from .shuffle_state import ShuffleState
@@ -294,10 +294,6 @@ class RankData:
             batches = current.source.size // current.stride
         step = self.progress.batches_per_step
         return min(inverse, max(1.0, batches // step / -(-current.length // step)))
-
-    @property
-    def place(self) -> Place:
-        return self.progress.place
 
     @property
     def left_out_steps(self) -> int:

@@ -189,7 +189,7 @@ class LoopPast(Past):
     def _on_epoch_end(self) -> None:
         if not self._is_in_lockstep and self._is_followed:
             self._end_interval()
-            self._position = self._data.place.epoch
+            self._position = self._data.progress.epoch
             if not self._data.is_repeating:
                 self._begin_recording()
             elif self._begin_replaying():

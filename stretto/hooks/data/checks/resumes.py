@@ -23,7 +23,7 @@ class ResumeChecks:
     @property
     def is_inside_epoch(self) -> bool:
         has_skipped = self._bookmark.loaded_steps is not None and self._bookmark.skipped_over > 0
-        return self._progress.place.resumed_inside_epoch or has_skipped or self._batches_before_skipping() > 0
+        return self._progress.resumed_inside_epoch or has_skipped or self._batches_before_skipping() > 0
 
     def on_resume(self) -> None:
         if current := self._resumed_by_sampler():

@@ -156,7 +156,7 @@ class Schedules:
         if self._data.controller.division.is_in_lockstep:  # (the script makes all its steps)
             return
         self._steps = self._steps + 1
-        epoch = self._data.place.epoch
+        epoch = self._data.progress.epoch
         self._steps_in_epoch = self._steps_in_epoch + 1 if epoch == self._epoch else 1
         self._epoch = epoch
         counts = {one: count for one in self._clocks if isinstance(count := vars(one).get("last_epoch"), int)}
