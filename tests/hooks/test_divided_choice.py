@@ -265,7 +265,7 @@ def test_a_sliced_loader_yields_all_samples_to_a_pass_that_only_reads():
 
 def test_a_pass_that_accumulates_gradients_or_that_a_framework_loads_ahead_stays_divided():
     def accumulate(rank):
-        return [rank.division.on_backward() for _ in LOADERS["shuffle"]()]
+        return [rank.division.progress.on_training() for _ in LOADERS["shuffle"]()]
 
     def load_ahead(rank):
         rank.division.name_training(loader := LOADERS["shuffle"]())
@@ -372,7 +372,7 @@ def test_a_script_that_loads_each_epoch_before_it_trains_never_gets_the_samples_
     ranks = run_all(script, choice="loader=1", is_trusted=True)
     assert_each_sample_once_per_epoch(ranks, DATA)
     assert ranks[0].ends[-1] == len(ranks[0].batches)
-    assert ranks[0].division.steps_per_epoch == 0  # not known
+    assert ranks[0].division.progress.steps_per_epoch == 0  # not known
 
 
 @pytest.mark.parametrize(("samples", "steps"), [(1, 1), (4, 1), (50, 13)])

@@ -73,7 +73,7 @@ def test_each_batch_of_a_turn_is_a_sign_of_life(monkeypatch):
     counts = []
 
     def step(*_):
-        counts.append(data.batches)
+        counts.append(data.progress.batches)
         return None, None, None
 
     def take_turn(_, compute):

@@ -59,7 +59,7 @@ class Run:
             unsent.extend((epoch, sample) for sample in batch.tolist())
             if (steps := len(rank.batches)) <= 2 and loaded:
                 rank.division.on_resume(loaded + steps)
-            if steps % 2 == 0 or rank.division.ends_epoch:
+            if steps % 2 == 0 or rank.division.progress.ends_epoch:
                 reading, started = rank.division.describe().reading, {machine: [loaded]} if steps == 2 else {}
                 after = ledger.commit(self.ledger, {machine: reading}, started, [] if steps in uncounted else [machine])
                 self.ledger = msgspec.msgpack.decode(msgspec.msgpack.encode(after), type=ledger.Ledger)

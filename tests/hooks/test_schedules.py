@@ -102,7 +102,7 @@ def four_epochs(make, *, asks_loader=False, steps_by_epoch=False, every=1, accum
             if number % accumulation and number < len(loader):
                 continue
             optimizer.step(), rank.step(batch), schedules.on_step()
-            if rank.division.ends_epoch or not (steps_by_epoch or number % every):
+            if rank.division.progress.ends_epoch or not (steps_by_epoch or number % every):
                 scheduler.step()
         return scheduler.last_epoch
 

@@ -40,7 +40,7 @@ class Rank:
         self.batches.append(torch.as_tensor(batch).tolist())
         torch.rand(len(self.said) + sum(self.batches[-1]) % 5)  # as dropout does, by the size of a batch
         self.division.on_step()
-        if self.division.ends_epoch:
+        if self.division.progress.ends_epoch:
             self.ends.append(len(self.batches))
 
     @property

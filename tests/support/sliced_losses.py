@@ -87,7 +87,7 @@ class Machine:
     def _backward(self, script, loss):
         self.slices.append(self.data.slices.latest)
         with self.check.backward(loss):
-            self.data.on_backward()
+            self.data.progress.on_training()
             gradient = script.differentiate(loss * self.controller.work.loss_scale(self.slices[-1]))
             offer = self.controller.work.describe(can_recompute=False)
             self.offers.append((offer, gradient * offer.weight if offer.weight else 0))

@@ -82,13 +82,19 @@ class DataProgress:
     """Owns the step counter, the epoch, and the passes that were used since the last step."""
 
     def __init__(self) -> None:
-        self.steps = self.batches = self.stepping_thread = 0
+        self.steps = self.stepping_thread = 0
+        self.batches = 0
+        """Those that all loaders have yielded, and those that divided evaluations have computed."""
         self.epoch = 0
         self.leading: Pass | None = None
         """The training pass that counts the epochs."""
         self.latest: Pass | None = None
         """The divided pass that has yielded a batch last."""
         self.ends_epoch = False
+        """Whether the latest step may be the last of a pass over the training data. Equal on all ranks.
+
+        It is true for two steps of a pass if the first of them cannot know about the second.
+        """
         self.resumed_inside_epoch = False
         self.samples = ""
         self.forwards = ForwardWatch()
@@ -115,6 +121,10 @@ class DataProgress:
         current.thread = get_ident()
         self._used[current] = None
         points.BATCH.fire(current, batch)
+
+    def on_evaluated_batch(self) -> None:
+        """A divided evaluation computes many batches between two that its loader yields."""
+        self.batches += 1
 
     def on_training(self) -> None:
         """The script computes gradients or makes a step, so the passes that it has drawn from do not only read."""

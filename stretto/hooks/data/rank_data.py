@@ -59,7 +59,6 @@ class RankData:
         )
         self._sources = Sources(options.data, self.streams)
         self.progress = DataProgress()
-        self._evaluated = 0
         self._bookmark = Bookmark(self.progress, shard)
         self.slices = Slices(self.controller, self.progress, self.shortcuts)
         self.slices.load_whole = self.load_whole_batch
@@ -140,18 +139,6 @@ class RankData:
         """False without gradients, and while a framework evaluates."""
         return self._sources.may_train
 
-    def on_backward(self) -> None:
-        self.progress.on_training()
-
-    @property
-    def batches(self) -> int:
-        """Those that all loaders have yielded, and those that divided evaluations have computed."""
-        return self.progress.batches + self._evaluated
-
-    def on_evaluated_batch(self) -> None:
-        """A divided evaluation computes many batches between two that its loader yields."""
-        self._evaluated += 1
-
     def on_step(self) -> None:
         """Note an optimizer step. The first one ends the set-up, and gives this machine its own random stream.
 
@@ -229,7 +216,7 @@ class RankData:
             reading=self._bookmark.reading,
             division=self.controller.division.name,
             recipe=self._whole_recipe,
-            keeps_orders=self.keeps_orders,
+            keeps_orders=self.streams.keeps_orders,
             read_ahead=self.slices.read_ahead,
             is_alone=self.controller.training.is_alone and self.controller.all_reduce.is_enabled,
             has_batch_norm=self.slices.verdict.least_samples > 1,
@@ -254,23 +241,6 @@ class RankData:
         """Whether the script's own loop has made all steps so far without a ``DataLoader``."""
         training = self.controller.training
         return self.progress.leading is None and not (training.recipe.framework or training.is_run_by_trainer)
-
-    @property
-    def steps_per_epoch(self) -> int:
-        return self.progress.steps_per_epoch
-
-    @property
-    def ends_epoch(self) -> bool:
-        """Whether the latest step may be the last of a pass over the training data. Equal on all ranks.
-
-        It is true for two steps of a pass if the first of them cannot know about the second.
-        """
-        return self.progress.ends_epoch
-
-    @property
-    def keeps_orders(self) -> bool:
-        """Whether the loaders still draw from PyTorch's generator as they do alone."""
-        return self.streams.keeps_orders
 
     @property
     def is_divided(self) -> bool:

@@ -194,7 +194,7 @@ class Rank:
     def _connect(self) -> MachineConnection:
         if self._connection is None:
             self._connection = MachineConnection(self._settings.address, self._on_news)
-            Heartbeat(lambda: self._calls + self._data.batches, self._connection.publish_heartbeat).start()
+            Heartbeat(lambda: self._calls + self._data.progress.batches, self._connection.publish_heartbeat).start()
         return self._connection
 
     def _on_news(self, news: Briefing | TrainingHistory) -> None:
@@ -232,7 +232,7 @@ class Rank:
                 self._by_hand.check(output, has_optimizer=self._created > 0)
         if self.saves is not None:
             self.saves.before_backward()
-        self._data.on_backward()
+        self._data.progress.on_training()
         if self._is_linked:
             self._count_loss(output)
             self.gradients.begin_backward()
@@ -242,7 +242,7 @@ class Rank:
         if self.saves is not None:
             self.saves.before_backward()
         self.backward.count_pass()
-        self._data.on_backward()
+        self._data.progress.on_training()
 
     def _count_loss(self, output: object) -> None:
         if (loss := self.backward.keep_loss(output)) is not None:
@@ -464,7 +464,7 @@ class Rank:
 
     @property
     def _epoch(self) -> EpochProgress:
-        return EpochProgress(self._data.steps_per_epoch, self._data.ends_epoch)
+        return EpochProgress(self._data.progress.steps_per_epoch, self._data.progress.ends_epoch)
 
     # The end of a framework's training
 

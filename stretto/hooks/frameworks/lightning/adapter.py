@@ -291,7 +291,7 @@ class _Fitting:
             self._context.note_skipped_evaluation()
         if any(config.reduce_on_plateau for config in trainer.lr_scheduler_configs):
             return True
-        if self._context.data.keeps_orders:  # (the next order follows from what these iterators draw)
+        if self._context.data.streams.keeps_orders:  # (the next order follows from what these iterators draw)
             validation = trainer.fit_loop.epoch_loop.val_loop
             validation.setup_data()
             with torch.no_grad():

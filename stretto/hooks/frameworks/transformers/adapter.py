@@ -214,7 +214,7 @@ class _Training:
         trainer = self._trainer
         if trainer.args.metric_for_best_model:
             self._context.note_skipped_evaluation()
-        if not self._context.data.keeps_orders or trainer.eval_dataset is None:
+        if not self._context.data.streams.keeps_orders or trainer.eval_dataset is None:
             return
         loading = self._context.data.loading
         # Each iterator draws a seed, and the order of the next epoch may follow from the same generator.

@@ -120,7 +120,7 @@ class _Evaluation:
             with assigned(self._loader, "end_of_dataloader", number == len(batches) - 1):
                 found = self._predictor.compute(lambda: original(model, batches[number].load(), *args, **kwargs))
             batches[number].release()
-            self._context.data.on_evaluated_batch()
+            self._context.data.progress.on_evaluated_batch()
             return found
 
         if not isinstance(inputs, LazyBatch):

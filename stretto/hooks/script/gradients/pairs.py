@@ -59,7 +59,7 @@ class BatchPairs:
         """A save or the end of the training would lack the first batch."""
         controller = self._controller
         is_before_sync = controller.syncs.steps_since_sync + 1 >= (controller.orders.latest.steps or 0)
-        return not (is_before_sync or self._data.ends_epoch or 0 < controller.training.last_step <= step)
+        return not (is_before_sync or self._data.progress.ends_epoch or 0 < controller.training.last_step <= step)
 
     @torch.no_grad()
     def _keep(self, optimizer: Optimizer) -> None:
