@@ -42,8 +42,9 @@ def test_a_history_counts_on_the_best_checkpoint_before_that_has_arrived():
         callback_handler=SimpleNamespace(callbacks=[]),
     )
     controller = SimpleNamespace(counter=SimpleNamespace(global_step=9), syncs=SimpleNamespace(steps_since_sync=1))
-    history = RankHistory(controller, SimpleNamespace(training=1), MagicMock())
-    with history.following(TrainerState(trainer, None)):
+    state = TrainerState(trainer, None)
+    history = RankHistory(controller, SimpleNamespace(training=1), MagicMock(framework=state))
+    with history.following(state):
         assert history.describe().checkpoints == {(0, "checkpoint-4"), (0, "checkpoint-8")}
 
 

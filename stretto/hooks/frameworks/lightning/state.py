@@ -31,7 +31,7 @@ def is_one_of(callback: object, names: set[str]) -> bool:
 
 
 class LightningState:
-    """What Lightning remembers of a training. Implements :class:`~...script.history.rank_history.FrameworkState`."""
+    """What Lightning remembers of a training. Implements :class:`~...script.history.own_state.FrameworkState`."""
 
     def __init__(self, trainer: Any, is_alone: Callable[[], bool]) -> None:
         self._trainer = trainer

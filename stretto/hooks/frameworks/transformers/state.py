@@ -20,7 +20,7 @@ _OF_TRAINER: Final = ("_total_loss_scalar", "_globalstep_last_logged", "_initial
 
 
 class TrainerState:
-    """What ``Trainer`` remembers of a training. Implements :class:`~...script.history.rank_history.FrameworkState`.
+    """What ``Trainer`` remembers of a training. Implements :class:`~...script.history.own_state.FrameworkState`.
 
     Attributes:
         unlogged_loss: the sum of the losses since the last log. ``Trainer`` may keep its own in a local variable.

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -42,12 +42,15 @@ _OWN_RESUME_ADVICE: Final = (
 _FILE_ADVICE: Final = "Save such files in a folder, and name that with --output"
 
 
-class OwnObjects(Protocol):
-    """What a script has given to its framework.
+class FrameworkState(Protocol):
+    """What an adapter reads from its framework.
 
     Attributes:
+        callbacks, schedulers: what the script has given to it.
         roots: the folders in which its callbacks are expected to save files, the innermost first.
         folders: in which the framework saves checkpoints.
+        best: the paths of the checkpoints that it keeps for their metrics.
+        logs: a list to which it only appends.
     """
 
     @property
@@ -62,11 +65,25 @@ class OwnObjects(Protocol):
     @property
     def folders(self) -> Sequence[str]: ...
 
+    @property
+    def best(self) -> Collection[str]: ...
+
+    @property
+    def logs(self) -> list[Any]: ...
+
+    def find_needed(self) -> Collection[str] | None:
+        """If it never deletes a checkpoint, return the names of those that it needs beside the newest one."""
+
+    def state_dict(self) -> Any: ...
+
+    def load_state_dict(self, state: Any, logs: list[Any]) -> None: ...
+
 
 class OwnState:
     """``wait_for_files`` waits for the machine process. ``output`` is the folder of ``--output``, if any.
 
     Attributes:
+        framework: the one that is running a training, if any.
         has_repeated: whether the script has been in a part of its shard that the run had trained.
         awaits_past: whether it has caught up in its shard, and asks for the run's past at its next sync point.
         on_callbacks: gets the script's callbacks when their training begins.
@@ -91,7 +108,7 @@ class OwnState:
         self._wait_for_files = wait_for_files
         self._files = CallbackFiles(controller.training.machine, wait_for_files)
         self._callbacks = CallbackStates()
-        self._objects: OwnObjects | None = None
+        self.framework: FrameworkState | None = None
         self._is_set_up = False
         self._received: tuple[int, OwnHistory] | None = None
         self._has_past = False
@@ -107,21 +124,21 @@ class OwnState:
         self._longer_logs: set[str] = set()
 
     @contextmanager
-    def following(self, objects: OwnObjects) -> Iterator[None]:
-        self._objects = objects
+    def following(self, framework: FrameworkState) -> Iterator[None]:
+        self.framework = framework
         self._is_set_up = False
         try:
             yield
         finally:
             # It is there when the next training begins.
             self._has_past |= self._controller.orders.may_save and not self.lacks_past
-            self._objects = None
+            self.framework = None
             self._callbacks = CallbackStates()
 
     @property
     def _roots(self) -> tuple[str, ...]:
         """No other machine may write to the working folder, which has the script."""
-        roots = map(os.path.abspath, [*self._objects.roots, self._output] if self._objects is not None else ())
+        roots = map(os.path.abspath, [*self.framework.roots, self._output] if self.framework is not None else ())
         return tuple("" if Path.cwd().is_relative_to(os.path.realpath(root)) else root for root in roots)
 
     # This script's state
@@ -132,21 +149,21 @@ class OwnState:
 
     def end_setup(self) -> None:
         """The training makes a step or evaluates. What each script has done before that is not copied."""
-        if self._objects is not None and not self._is_set_up:
+        if self.framework is not None and not self._is_set_up:
             self._is_set_up = True
             self._watch()
             self._callbacks.end_setup(self._roots)
-            self.on_callbacks([callback.owner for callback in self._objects.callbacks])
+            self.on_callbacks([callback.owner for callback in self.framework.callbacks])
 
     def _watch(self) -> None:
-        if self._objects is not None:
-            self._callbacks.watch(self._objects.callbacks, self._roots)
-            for scheduler in self._objects.schedulers:
+        if self.framework is not None:
+            self._callbacks.watch(self.framework.callbacks, self._roots)
+            for scheduler in self.framework.schedulers:
                 self._schedules.add_scheduler(scheduler, is_new=False)
 
     @contextmanager
     def running_callback(self) -> Iterator[None]:
-        if self._objects is None or not self._is_set_up:
+        if self.framework is None or not self._is_set_up:
             yield
             return
         counts = self._controller.orders.may_save and not self.lacks_past
@@ -163,7 +180,7 @@ class OwnState:
             callbacks=self.describe_callbacks(),
             schedules=json.dumps(self._schedules.describe()),
             roots=self._roots,
-            files=() if self._objects is None else self._files.describe(self._roots, self._objects.folders),
+            files=() if self.framework is None else self._files.describe(self._roots, self.framework.folders),
             shuffle="" if self._shuffle is None else self._shuffle.describe(),
         )
 
@@ -205,7 +222,7 @@ class OwnState:
         if not self._controller.counter.is_step_complete:
             return
         self.adopt_if_due(is_in_step=True)
-        if self._objects is not None and not self._controller.division.is_in_lockstep:
+        if self.framework is not None and not self._controller.division.is_in_lockstep:
             self._schedules.watch_rates()
         if self.lacks_past:
             self._callbacks.watch_step(self._roots)
@@ -214,7 +231,7 @@ class OwnState:
                 self._ask_for_past()
 
     def _ask_for_past(self) -> None:
-        if self._objects is None and not self._schedules.list_following_metrics():
+        if self.framework is None and not self._schedules.list_following_metrics():
             self._may_ask = False
         else:
             self.awaits_past = True
@@ -272,7 +289,7 @@ class OwnState:
         elif self._shuffle is not None:
             self._shuffle.adopt(history.shuffle)
         if here == there and self.tensors.has_received:
-            if self._objects is not None and self.tensors.has_copies:  # (a framework's replay has no true metrics)
+            if self.framework is not None and self.tensors.has_copies:  # (a framework's replay has no true metrics)
                 self._report(["the metric by which a callback has copied the weights"], _STATE_ADVICE)
             self._report(self.tensors.adopt(self.list_module_tensors()), _TENSOR_ADVICE)
         self.tensors.forget()
@@ -285,7 +302,7 @@ class OwnState:
         if is_late and self._schedules.is_ahead_of(leading):
             return
         lacking = self._schedules.adopt(leading)
-        are_rates_explained = is_late or self._objects is not None  # (a callback may have set them)
+        are_rates_explained = is_late or self.framework is not None  # (a callback may have set them)
         self._report([name for name in lacking if name != RATES or not are_rates_explained], _STATE_ADVICE)
 
     def check_restart(self, *, has_checkpoint: bool) -> None:

@@ -4,37 +4,15 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, Protocol
+from typing import Any
 
 from ...messages.leader import TrainingHistory
 from ...shared.checkpoints import list_checkpoints
 from ...step.controller import StepController
 from ..link.leader import Leader
-from .own_state import OwnObjects, OwnState
-
-
-class FrameworkState(OwnObjects, Protocol):
-    """What an adapter reads from its framework.
-
-    Attributes:
-        best: the paths of the checkpoints that it keeps for their metrics.
-        logs: a list to which it only appends.
-    """
-
-    @property
-    def best(self) -> Collection[str]: ...
-
-    @property
-    def logs(self) -> list[Any]: ...
-
-    def find_needed(self) -> Collection[str] | None:
-        """If it never deletes a checkpoint, return the names of those that it needs beside the newest one."""
-
-    def state_dict(self) -> Any: ...
-
-    def load_state_dict(self, state: Any, logs: list[Any]) -> None: ...
+from .own_state import FrameworkState, OwnState
 
 
 class RankHistory:
@@ -44,7 +22,6 @@ class RankHistory:
         self._own = own
         self._controller = controller
         self._leader = leader
-        self._framework: FrameworkState | None = None
         self._received: TrainingHistory | None = None
         self._logs: list[Any] = []
         self._sent_logs = 0
@@ -54,14 +31,10 @@ class RankHistory:
 
     @contextmanager
     def following(self, framework: FrameworkState) -> Iterator[None]:
-        self._framework = framework
         self._seen = set()
         self._is_past = False
-        try:
-            with self._own.following(framework):
-                yield
-        finally:
-            self._framework = None
+        with self._own.following(framework):
+            yield
 
     def on_sync(self) -> None:
         if self._loaded_step is None:
@@ -71,7 +44,7 @@ class RankHistory:
         """Each entry of the logs is described only once."""
         step = self._controller.counter.global_step
         own = self._own.describe(is_in_step=is_in_step)
-        if (framework := self._framework) is None:
+        if (framework := self._own.framework) is None:
             return TrainingHistory(training=self._leader.training, global_step=step, state="", own=own)
         logs = framework.logs
         first = self._sent_logs if logs is self._logs and self._sent_logs <= len(logs) else 0
@@ -109,14 +82,15 @@ class RankHistory:
     def adopt_if_due(self) -> int | None:
         """Give the framework the history that has come, once the script has reached its step. Return that step."""
         history = self._received
-        if history is None or self._framework is None or self._controller.counter.global_step < history.global_step:
+        framework = self._own.framework
+        if history is None or framework is None or self._controller.counter.global_step < history.global_step:
             return None
         self._received = None
         is_outdated = self._is_past or history.global_step <= (self._loaded_step or 0)
         if history.training != self._leader.training or is_outdated:
             return None
         self._seen = {*history.removed}  # (a checkpoint that has yet to arrive must not pass for a removed one)
-        self._framework.load_state_dict(json.loads(history.state), [json.loads(entry) for entry in history.logs])
+        framework.load_state_dict(json.loads(history.state), [json.loads(entry) for entry in history.logs])
         return history.global_step
 
     # The end of a training
@@ -128,7 +102,7 @@ class RankHistory:
 
     def share_ending(self) -> None:
         """The run keeps the framework's last state, and a script that comes here later takes it."""
-        framework = self._framework
+        framework = self._own.framework
         if framework is None or self._leader.is_leaving:
             return
         if not self._controller.division.is_in_lockstep:
