@@ -38,6 +38,10 @@ class CallbackFiles:
 
     # This script's files
 
+    @property
+    def is_in_callback(self) -> bool:
+        return self._thread == threading.get_ident()
+
     @contextmanager
     def recording(self, *, counts: bool = True) -> Iterator[None]:
         """Inside, a callback runs. What it saves before the script has caught up does not count."""
@@ -65,12 +69,12 @@ class CallbackFiles:
         elif event == "os.rename":
             self._copy_protected(arguments[0])
             self._note(arguments[1])
-        elif event in ("os.remove", "shutil.rmtree") and self._thread == threading.get_ident():
+        elif event in ("os.remove", "shutil.rmtree") and self.is_in_callback:
             self._copy_protected(arguments[0])
             self._before_removal(os.path.abspath(os.fsdecode(arguments[0])))
 
     def _note(self, path: object) -> None:
-        if self._thread == threading.get_ident() and isinstance(path, (str, bytes, os.PathLike)):
+        if self.is_in_callback and isinstance(path, (str, bytes, os.PathLike)):
             self._copy_protected(path)
             self._written.add(os.path.abspath(os.fsdecode(path)))
 
@@ -106,7 +110,7 @@ class CallbackFiles:
             Path(self._copies.popitem()[1]).unlink(missing_ok=True)
 
     def _copy_protected(self, changed: Any) -> None:
-        if self._thread != threading.get_ident():
+        if not self.is_in_callback:
             return
         for path in [one for one in self._protected if Path(one).is_relative_to(os.path.abspath(os.fsdecode(changed)))]:
             self._wait_for_files()
@@ -126,7 +130,7 @@ class CallbackFiles:
             path = os.path.abspath(os.path.join(*root, file.name))
             self._saved.pop(path, None)
             self._awaited[path] = file
-        self.keep_arrived()
+        self._keep_arrived()
 
     def _before_removal(self, removed: str) -> None:
         """After a resume, a callback deletes its former best model a second time. That must not fail."""
@@ -136,11 +140,13 @@ class CallbackFiles:
                 os.makedirs(os.path.dirname(path), exist_ok=True)
                 Path(path).touch()
 
-    @property
-    def are_awaited(self) -> bool:
-        return any(file.root is not None for file in self._awaited.values())
+    def wait(self) -> None:
+        """Wait for those of the leader's files that the machine process is fetching."""
+        if any(file.root is not None for file in self._awaited.values()):
+            self._wait_for_files()
+            self._keep_arrived()
 
-    def keep_arrived(self) -> None:
+    def _keep_arrived(self) -> None:
         for path, file in list(self._awaited.items()):
             # With {machine} in the path, this script would use another file, even if it can see that one.
             may_name_machine = file.root is None and str(file.machine) in re.findall(r"\d+", file.name)
@@ -149,7 +155,7 @@ class CallbackFiles:
 
     def find_lacking(self, *, accepts_later: bool) -> list[str]:
         """A file may be later than the saved state from which a run resumes. The script is going to save it again."""
-        self.keep_arrived()
+        self._keep_arrived()
         awaited = self._awaited.items()
         return [file.name for path, file in awaited if not (accepts_later and _stamp(path)[1] > file.modified)]
 

@@ -15,13 +15,11 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from threading import get_ident
 from typing import Any, Final, Protocol
 
 from torch import Tensor
 
 from ...data.shuffle_state import ShuffleState
-from ...intercept.patch import assigned
 from ...messages.leader import OwnHistory, TrainingHistory
 from ...shared.logging import logger
 from ...shared.reasons import Cause, because
@@ -105,14 +103,12 @@ class OwnState:
         self._controller = controller
         self._schedules = schedules
         self._output = output
-        self._wait_for_files = wait_for_files
         self._files = CallbackFiles(controller.training.machine, wait_for_files)
         self._callbacks = CallbackStates()
         self.framework: FrameworkState | None = None
         self._is_set_up = False
         self._received: tuple[int, OwnHistory] | None = None
         self._has_past = False
-        self._callback_thread: int | None = None
         self._may_ask = is_restarted
         self.has_repeated = False
         self.awaits_past = False
@@ -166,13 +162,12 @@ class OwnState:
         if self.framework is None or not self._is_set_up:
             yield
             return
-        counts = self._controller.orders.may_save and not self.lacks_past
-        with self._files.recording(counts=counts), assigned(self, "_callback_thread", get_ident()):
+        with self._files.recording(counts=self._controller.orders.may_save and not self.lacks_past):
             yield
 
     @property
     def is_in_callback(self) -> bool:
-        return self._callback_thread == get_ident()
+        return self._files.is_in_callback
 
     def describe(self, *, is_in_step: bool) -> OwnHistory:
         return OwnHistory(
@@ -260,14 +255,11 @@ class OwnState:
     def before_save(self) -> None:
         """The callbacks may read or delete their earlier files next."""
         self.adopt_if_due(is_in_step=False)
-        if self._files.are_awaited:
-            self._wait_for_files()
-            self._files.keep_arrived()
+        self._files.wait()
 
     def check_files(self, *, has_ended: bool = False) -> None:
         """Wait for the leader's files, and name those that have not come."""
-        if self._files.are_awaited:
-            self._wait_for_files()
+        self._files.wait()
         self._report(self._files.find_lacking(accepts_later=not has_ended), _FILE_ADVICE)
 
     def adopt_if_due(self, *, is_in_step: bool) -> None:
