@@ -5,6 +5,7 @@ import os
 from collections import defaultdict, deque
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -70,7 +71,7 @@ class Script:
         schedules.add_optimizer(self.optimizer)
         self.scheduler = make_scheduler(self.optimizer)
         schedules.add_scheduler(self.scheduler)
-        self.state = OwnState(self.controller, schedules, lambda: None, "")
+        self.state = OwnState(self.controller, schedules, lambda: None, "", shuffle=Mock(describe=str))
         self.histories = {}
 
     def train(self, steps):

@@ -14,6 +14,7 @@ import os
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from typing import Any, Final, Protocol
 
@@ -96,7 +97,7 @@ class OwnState:
         wait_for_files: Callable[[], None],
         output: str,
         *,
-        shuffle: ShuffleState | None = None,
+        shuffle: ShuffleState,
         is_restarted: bool = False,
     ) -> None:
         self._shuffle = shuffle
@@ -117,7 +118,7 @@ class OwnState:
         self.own_shuffle: str | None = None
         self.list_module_tensors: Callable[[], Mapping[str, Tensor]] = dict
         self._told: set[str] = set()
-        self._longer_logs: set[str] = set()
+        self._warn_once: Callable[[str], None] = cache(logger.warning)
 
     @contextmanager
     def following(self, framework: FrameworkState) -> Iterator[None]:
@@ -176,7 +177,7 @@ class OwnState:
             schedules=json.dumps(self._schedules.describe()),
             roots=self._roots,
             files=() if self.framework is None else self._files.describe(self._roots, self.framework.folders),
-            shuffle="" if self._shuffle is None else self._shuffle.describe(),
+            shuffle=self._shuffle.describe(),
         )
 
     def describe_callbacks(self) -> str:
@@ -186,20 +187,18 @@ class OwnState:
     # The leader's state
 
     def receive(self, history: TrainingHistory) -> None:
-        if history.own is not None and self.own_shuffle is not None:
-            history = replace(history, own=replace(history.own, shuffle=self.own_shuffle, files=()))
-        self._received = None if history.own is None else (history.global_step, history.own)
-        if self._shuffle is not None and history.own is not None:
-            self._shuffle.foresee(history.own.shuffle)
-        if history.own is not None:
-            self._name_longer_logs(json.loads(history.own.appended or "{}").get("sizes", {}))
-        self._files.protect(history.own.files if history.own else (), self._roots)
-
-    def _name_longer_logs(self, sizes: Mapping[str, int]) -> None:
-        for name in (name for name, size in sizes.items() if os.path.isfile(name) and os.path.getsize(name) > size):
-            if name not in self._longer_logs:
-                self._longer_logs.add(name)
-                logger.warning(f"{name!r} may have two entries for each step that the restart repeats")
+        if (own := history.own) is None:
+            self._received = None
+            self._files.protect((), self._roots)
+            return
+        if self.own_shuffle is not None:
+            own = replace(own, shuffle=self.own_shuffle, files=())
+        self._received = history.global_step, own
+        self._shuffle.foresee(own.shuffle)
+        for name, size in json.loads(own.appended or "{}").get("sizes", {}).items():
+            if os.path.isfile(name) and os.path.getsize(name) > size:
+                self._warn_once(f"{name!r} may have two entries for each step that the restart repeats")
+        self._files.protect(own.files, self._roots)
 
     @property
     def lacks_past(self) -> bool:
@@ -278,7 +277,7 @@ class OwnState:
         self._files.expect(history.files, self._roots)
         if here > there:
             self._controller.training.note_deviation(because(Cause.LACKS_STATE, f"the exact state of step {step:,}"))
-        elif self._shuffle is not None:
+        else:
             self._shuffle.adopt(history.shuffle)
         if here == there and self.tensors.has_received:
             if self.framework is not None and self.tensors.has_copies:  # (a framework's replay has no true metrics)
