@@ -28,7 +28,7 @@ def test_rows_are_written_to_their_place_and_added_from_the_offset_with_the_weig
     state = optimizer.state[p] = {"exact": torch.full((3,), 1 + 2**-12), "z": torch.full_like(p, 3)}
     tensors, states = follow(optimizer)
     tensors.write(memory.view(torch.uint8), Write({NAME: 0}, rows={NAME: (1, 2)}))
-    tensors.add(memory.view(torch.uint8), Add({NAME: 0}, {NAME: (1, 2)}), states)
+    tensors.receive(memory.view(torch.uint8), Add({NAME: 0}, {NAME: (1, 2)}), states.add)
     assert memory.tolist() == [0.5, 1, 0]
     assert p.tolist() == (state["exact"] - 2**-12).tolist() == (state["z"] - 2).tolist() == [1, 1.5, 1]
 
@@ -40,7 +40,7 @@ def test_a_repaired_optimizer_steps_like_a_new_one(kind, gradient):
     optimizer, p.grad = kind([p]), torch.full((3,), gradient)
     optimizer.step()
     tensors, states = follow(optimizer)
-    tensors.read(torch.ones(3).view(torch.uint8), Read({NAME: 0}), states)
+    tensors.receive(torch.ones(3).view(torch.uint8), Read({NAME: 0}), states.overwrite)
     states.restart(WeightKeys())
     p.grad = fresh.grad = torch.ones(3)
     optimizer.step()
@@ -70,7 +70,7 @@ def test_slow_weights_that_once_looked_like_masters_undo_no_step():
     optimizer.state[p] = {"slow": p.detach().clone()}
     tensors, states = follow(optimizer)
     p.data += 2
-    tensors.add(torch.tensor([0.5]).view(torch.uint8), Add({NAME: 0}), states)
+    tensors.receive(torch.tensor([0.5]).view(torch.uint8), Add({NAME: 0}), states.add)
     assert p.item() == 3.5
 
 

@@ -168,10 +168,10 @@ class RankModel:
                 self.tensors.write(memory, order, written)
             case Add():  # (a result that was under way belongs to the weights before the edit)
                 offsets = {name: offset for name, offset in order.offsets.items() if name not in written}
-                self.tensors.add(memory, Add(offsets, order.rows), OptimizerStates(optimizers, self._masters))
+                self.tensors.receive(memory, Add(offsets, order.rows), OptimizerStates(optimizers, self._masters).add)
             case Read():
                 states = OptimizerStates(optimizers, self._masters)
-                self.tensors.read(memory, order, states)
+                self.tensors.receive(memory, order, states.overwrite)
                 if order.repairs:
                     states.restart(self._weight_keys)
                     self._changed_buffers.heal(optimizers)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from ctypes import CDLL
 from dataclasses import dataclass
 from operator import is_
@@ -20,7 +20,6 @@ from ...shared.parts import local_part, plain_parts
 from ...shared.torch_internals import norm_all
 from .. import copies
 from ..copies import Piece, Region, select
-from ..optimizers.states import OptimizerStates
 
 
 def _describe_shard(p: Any) -> str | None:
@@ -161,18 +160,12 @@ class TrainedTensors:
         copies.write((piece for name, piece in pieces.items() if name in written), keeps_precision=False)
         copies.write((piece for name, piece in pieces.items() if name not in written), keeps_precision=True)
 
-    def add(self, memory: Tensor, order: Add, states: OptimizerStates) -> None:
-        for piece, change in self._receive(memory, order):
-            states.add(piece, change)
-
-    def read(self, memory: Tensor, order: Read, states: OptimizerStates) -> None:
-        for piece, values in self._receive(memory, order):
-            states.overwrite(piece, values)
-
-    def _receive(self, memory: Tensor, order: Add | Read) -> Iterator[tuple[Piece, Tensor]]:
+    def receive(self, memory: Tensor, order: Add | Read, apply: Callable[[Piece, Tensor], None]) -> None:
+        """``apply`` gets each piece of the tensors, with its values from ``memory``."""
         pieces = self._find_pieces(memory, order).values()
         self._received_numel += sum(piece.shared.numel() for piece in pieces)
-        return copies.read(pieces)
+        for piece, values in copies.read(pieces):
+            apply(piece, values)
 
     def _find_pieces(self, memory: Tensor, order: Write | Add | Read) -> dict[str, Piece]:
         pieces = {}
