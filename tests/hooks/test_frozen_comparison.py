@@ -8,7 +8,7 @@ from torch import nn
 from torch.testing._internal.two_tensor import TwoTensor
 
 from stretto.hooks.script.model import frozen as script
-from stretto.hooks.script.model.modules import name_parameters
+from stretto.hooks.script.model.modules import Modules
 from stretto.hooks.shared.checksum import checksum
 from stretto.joined.protocol import frozen
 
@@ -21,7 +21,11 @@ def weights(size=5000, seed=0):
 
 def describe(*tensors):
     model = nn.ModuleDict({"base": nn.ParameterList(nn.Parameter(x, requires_grad=False) for x in tensors)})
-    found = script.FrozenWeights(name_parameters(list(model.modules())))
+    modules = Modules()
+    for module in model.modules():
+        modules.add(module)
+    modules.survey_buffers()
+    found = script.FrozenWeights(modules.name_parameters())
     return frozen.pack([found.digest(())])
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 from weakref import WeakValueDictionary, finalize, ref
 
@@ -139,7 +139,7 @@ class Modules:
 
     def _classify(self) -> list[tuple[nn.Module, bool]]:
         """Return each module outside of inference engines, and whether its model belongs to the training."""
-        found = [(module, top) for _, module, top in _find_paths(self._list()) if not is_engine(top)]
+        found = [(module, top) for _, module, top in self._find_paths() if not is_engine(top)]
         models: dict[int, tuple[nn.Module, list[nn.Module]]] = {}
         for module, top in found:
             models.setdefault(id(top), (top, []))[1].append(module)
@@ -157,19 +157,38 @@ class Modules:
             contents.is_of_set_up |= begins_training
 
     def name_parameters(self) -> list[tuple[str, Tensor]]:
-        """Return those that are safe to read. A teacher that the script calls only later is among them."""
+        """Return those that are safe to read, each once, with its path from the class of its outermost module.
+
+        A teacher that the script calls only later is among them.
+        """
         readable = {id(x) for one in self for _, x, _ in one.list_all() if one.belongs or not _has_foreign_memory(x)}
-        return [(name, p) for name, p in name_parameters(self._list()) if id(p) in readable]
+        found: dict[int, tuple[str, Tensor]] = {}
+        for path, module, _ in self._find_paths():
+            for name, p in own_parameters(module).items():
+                if p is not None and id(p) in readable:
+                    found.setdefault(id(p), (f"{path}.{name}", p))
+        return list(found.values())
 
     def of_models_with(self, ids: set[int]) -> list[tuple[str, Contents]]:
         """Return the paths and contents of all modules in the models that have one of these parameters."""
-        paths = list(_find_paths(self._list()))
+        paths = list(self._find_paths())
         tops = {id(top) for _, module, top in paths if not ids.isdisjoint(map(id, own_parameters(module).values()))}
         return [(path, self._contents[id(m)]) for path, m, top in paths if id(top) in tops and id(m) in self._contents]
 
-    def _list(self) -> list[nn.Module]:
-        """Other threads may create modules meanwhile."""
-        return [module for one in self._modules.valuerefs() if (module := one()) is not None]
+    def _find_paths(self) -> Iterator[tuple[str, nn.Module, nn.Module]]:
+        """Yield the path of each module, the module, and its outermost one."""
+        # Other threads may create modules meanwhile.
+        modules = [module for one in self._modules.valuerefs() if (module := one()) is not None]
+        parents = {id(child): (module, name) for module in modules for name, child in own_children(module).items()}
+        for module in modules:
+            top = module
+            path = ""
+            seen = set()
+            while id(top) in parents and id(top) not in seen:
+                seen.add(id(top))
+                top, name = parents[id(top)]
+                path = f".{name}{path}"
+            yield f"{type(top).__name__}{path}", module, top
 
     def _forget(self, key: int) -> None:
         contents = self._contents.pop(key)
@@ -195,30 +214,6 @@ def _follow_parameters(module: nn.Module) -> Callable[[], Mapping[str, Tensor | 
     if any(p.requires_grad for p in present) or not any(x is module for p in present for x in vars(p).values()):
         return lambda: parameters
     return lambda: {} if (found := living()) is None else own_parameters(found)
-
-
-def name_parameters(modules: Sequence[nn.Module]) -> list[tuple[str, Tensor]]:
-    """Return each parameter once, with its path from the class of its outermost module."""
-    found: dict[int, tuple[str, Tensor]] = {}
-    for path, module, _ in _find_paths(modules):
-        for name, p in own_parameters(module).items():
-            if p is not None:
-                found.setdefault(id(p), (f"{path}.{name}", p))
-    return list(found.values())
-
-
-def _find_paths(modules: Sequence[nn.Module]) -> Iterator[tuple[str, nn.Module, nn.Module]]:
-    """Yield the path of each module, the module, and its outermost one."""
-    parents = {id(child): (module, name) for module in modules for name, child in own_children(module).items()}
-    for module in modules:
-        top = module
-        path = ""
-        seen = set()
-        while id(top) in parents and id(top) not in seen:
-            seen.add(id(top))
-            top, name = parents[id(top)]
-            path = f".{name}{path}"
-        yield f"{type(top).__name__}{path}", module, top
 
 
 def unwrapped(path: str) -> str:
