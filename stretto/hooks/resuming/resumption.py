@@ -12,7 +12,6 @@ from weakref import WeakKeyDictionary
 from torch import nn
 from torch.optim import Optimizer
 
-from ..data.passes import Pass
 from ..data.rank_data import RankData
 from ..files.processes import CommandProcess
 from ..intercept import points
@@ -63,7 +62,7 @@ class Resumption:
         self._loaders = LoaderStates(data, process.watch, lambda: self.is_alone, self._on_other_batch)
         self._files = SavedFiles(process, self._is_inventing, self._on_wrong_file)
         self._trainings = FinishedTrainings(rank, modules, process, self._describe_end)
-        self._first_steps = FirstSteps()
+        self._first_steps = FirstSteps(rank.backward)
         self._first_measures: dict[str, Any] | None = None
         self._saved: dict[str, Any] | None = None
         self._ending: dict[str, Any] | None = None
@@ -85,9 +84,9 @@ class Resumption:
     def install(self) -> None:
         self._loaders.install()
         self._files.install()
-        points.BATCH.set(Feature.RESUME, self._on_batch)
+        points.BATCH.set(Feature.RESUME, self._first_steps.on_batch)
         points.BACKWARD.set(Feature.RESUME, self._backward)
-        points.BACKWARD_END.set(Feature.RESUME, self._on_backward)
+        points.BACKWARD_END.set(Feature.RESUME, self._first_steps.on_backward)
         points.NEW_OPTIMIZER.set(Feature.RESUME, self._on_optimizer)
         points.FIRST_UPDATE.set(Feature.RESUME, self._before_first_update)
         points.LOAD_STATE_DICT.set(Feature.RESUME, self._load_weights)
@@ -144,10 +143,6 @@ class Resumption:
         self.outputs.foresee(saved["outputs"])
         self._rank.own_state.own_shuffle = saved["shuffle"]
 
-    def _on_batch(self, current: Pass, batch: object) -> None:
-        if current.has_gradients:
-            self._first_steps.on_batch(batch)
-
     def _on_module(self, proceed: Function, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         self._restore_again()
         return self._first_steps.on_module(proceed, module, *args, **kwargs)
@@ -165,11 +160,6 @@ class Resumption:
             return proceed(*args, **kwargs)
         self._watched_passes += 1
         return self.variables.watch_backward(partial(proceed, *args, **kwargs))
-
-    def _on_backward(self) -> None:
-        if self._first_steps.is_watching:
-            with unrecorded:
-                self._first_steps.on_loss(self._rank.backward.loss)
 
     @unrecorded
     def _end_first_steps(self) -> None:
