@@ -11,8 +11,10 @@ from torch import nn
 
 from stretto.hooks.messages.rounds import Add, Arrival, DigestWeights, Read, Resume, Write
 from stretto.hooks.script import copies
+from stretto.hooks.script.history.loop_tensors import LoopTensors
 from stretto.hooks.script.model.modules import Modules
 from stretto.hooks.script.model.rank_model import RankModel
+from stretto.hooks.script.optimizers.transfer import Companions
 from stretto.hooks.shared import tiles
 
 
@@ -26,7 +28,7 @@ class Rank:
             self.optimizer.state[p]["master"] = x.to(device, copy=True)
         self.shared, starts = flatten(values), accumulate((x.nbytes for x in values[:-1]), initial=0)
         self.offsets = {f"0.0.{index}": start for index, start in enumerate(starts)}
-        self.model = RankModel(Modules(), self.connection)
+        self.model = RankModel(Modules(), self.connection, None, LoopTensors())
         self.step()
         self.sync()
 
@@ -41,7 +43,9 @@ class Rank:
             return Resume(1)
 
         self.connection.sync = follow
-        self.model.sync(Arrival(rank=0, ranks=1, global_step=1, steps=1), [self.optimizer])
+        self.model.sync(
+            Arrival(rank=0, ranks=1, global_step=1, steps=1), [self.optimizer], Companions(), is_alone=False
+        )
 
 
 def flatten(tensors):

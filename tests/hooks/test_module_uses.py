@@ -8,11 +8,13 @@ import torch
 from torch import nn
 
 from stretto.hooks.messages.rounds import Arrival, Resume
+from stretto.hooks.script.history.loop_tensors import LoopTensors
 from stretto.hooks.script.model.changed_buffers import ChangedBuffers
 from stretto.hooks.script.model.frozen import FrozenWeights
 from stretto.hooks.script.model.modules import Modules
 from stretto.hooks.script.model.rank_model import RankModel
 from stretto.hooks.script.model.tensors import TrainedTensors
+from stretto.hooks.script.optimizers.transfer import Companions
 from stretto.joined.protocol import frozen
 
 
@@ -119,9 +121,9 @@ def test_embeddings_and_the_factors_of_lora_are_named_so_that_the_outer_step_doe
     layers = {name: nn.Linear(4, 4, bias=False) for name in ("exploration", "lora_A")}
     model, connection = nn.ModuleDict(layers | {"words": nn.Embedding(4, 4)}), Mock()
     connection.sync.return_value = Resume(1)
-    optimizer, rank = torch.optim.SGD(model.parameters()), RankModel(survey(model), connection)
+    optimizer, rank = torch.optim.SGD(model.parameters()), RankModel(survey(model), connection, None, LoopTensors())
     rank.tensors.before_step("0", optimizer.param_groups)
     rank.edits.record()
-    rank.sync(Arrival(rank=0, ranks=1, global_step=1, steps=1), [optimizer])
+    rank.sync(Arrival(rank=0, ranks=1, global_step=1, steps=1), [optimizer], Companions(), is_alone=False)
     arrival = connection.sync.call_args.args[0]
     assert [arrival.names[name] for name in arrival.unequalized] == ["lora_A.weight", "words.weight"]

@@ -49,13 +49,9 @@ class RankModel:
     """Create it before the first step, while moving averages are still equal on all machines."""
 
     def __init__(
-        self,
-        modules: Modules,
-        connection: MachineConnection,
-        kernels: CDLL | None = None,
-        loop: LoopTensors | None = None,
+        self, modules: Modules, connection: MachineConnection, kernels: CDLL | None, loop: LoopTensors
     ) -> None:
-        self._loop = loop or LoopTensors()
+        self._loop = loop
         self._is_alone = False
         self._kernels = kernels
         self._modules = modules
@@ -74,12 +70,7 @@ class RankModel:
         self._optimizer_transfer: OptimizerTransfer | None = None
 
     def sync(
-        self,
-        arrival: Arrival,
-        optimizers: Sequence[Optimizer],
-        companions: Companions | None = None,
-        *,
-        is_alone: bool = False,
+        self, arrival: Arrival, optimizers: Sequence[Optimizer], companions: Companions, *, is_alone: bool
     ) -> Resume:
         """Complete the arrival, and follow the orders of the machine process."""
         self._is_alone = is_alone
@@ -90,9 +81,7 @@ class RankModel:
                     self._masters = MasterWeights(list(self.tensors.living.values()))
                 self._masters.find(optimizers)
                 self._weight_keys.find(optimizers)
-            resume = self._connection.sync(
-                arrival, partial(self._obey, optimizers, companions or Companions(), set(arrival.written))
-            )
+            resume = self._connection.sync(arrival, partial(self._obey, optimizers, companions, set(arrival.written)))
             self._masters.check()
         is_usual = not (arrival.new or arrival.needs_full_sync)
         self._arriving.end_lap(is_usual)
