@@ -5,7 +5,7 @@ from __future__ import annotations
 from array import array
 from collections import deque
 from dataclasses import replace
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Final, NamedTuple
 
 from torch import Tensor
@@ -36,15 +36,13 @@ class BucketPieces:
     def __init__(self, by_shape: list[list[TensorTiles]]) -> None:
         self.by_shape = by_shape
         self.flat = [piece for alike in by_shape for piece in alike]
-        self._columns: dict[Precision, list[array[int]]] = {}
+        self.describe = cache(self._describe)
 
-    def describe(self, precision: Precision) -> list[array[int]]:
+    def _describe(self, precision: Precision) -> list[array[int]]:
         """Return the counts, the rows, the columns and the encoded bytes of the pieces' tiles."""
-        if precision not in self._columns:
-            all_tiles = [piece.tiles for piece in self.flat]
-            rows = [(tiles.count, tiles.rows, tiles.columns, precision.count_bytes(tiles)) for tiles in all_tiles]
-            self._columns[precision] = [array("q", column) for column in zip(*rows, strict=True)]
-        return self._columns[precision]
+        all_tiles = [piece.tiles for piece in self.flat]
+        rows = [(tiles.count, tiles.rows, tiles.columns, precision.count_bytes(tiles)) for tiles in all_tiles]
+        return [array("q", column) for column in zip(*rows, strict=True)]
 
 
 class _Layout:
@@ -64,12 +62,10 @@ class _Layout:
         counts = [sum(tiles.count for tiles in part) for part in parts]
         self.pieces = [BucketPieces(_group_by_shape(_take(left, count))) for count in counts]
         self.tiles = tuple(tuple(map(_join_tiles, pieces.by_shape)) for pieces in self.pieces)
-        self._buckets: dict[Precision, list[TileBucket]] = {}
+        self.buckets = cache(self._lay_out)
 
-    def buckets(self, precision: Precision) -> list[TileBucket]:
-        if precision not in self._buckets:
-            self._buckets[precision] = list(lay_out(self.tiles, precision))
-        return self._buckets[precision]
+    def _lay_out(self, precision: Precision) -> list[TileBucket]:
+        return list(lay_out(self.tiles, precision))
 
 
 def _group_by_shape(pieces: list[TensorTiles]) -> list[list[TensorTiles]]:
