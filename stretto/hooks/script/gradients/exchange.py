@@ -25,8 +25,7 @@ from ...step.values import Contribution
 from ..link.connection import MachineConnection
 from ..optimizers.momentum import orthogonalizes
 from ..timing import WorkClock
-from .early_copies import EarlyCopies
-from .early_send import EarlySend
+from .early_send import EarlyCopies, EarlySend
 from .noise import NoiseScale
 from .overflows import Overflows
 from .tiled import TiledGradients, parameters_of
