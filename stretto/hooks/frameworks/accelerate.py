@@ -95,12 +95,11 @@ class AccelerateAdapter:
         replace(kind, "__init__", self._construct)
         replace(kind, "_do_sync", self._accumulate)
         replace(kind, "backward", self._backward)
-        replace(kind, "backward", self._record_loss)
         replace(module.AcceleratedOptimizer, "step", self._step)
         replace(kind, "unscale_gradients", self._reduce_first)  # (Accelerate's clipping calls it)
         asks = kind.sync_gradients
         kind.sync_gradients = asks.getter(partial(self._read_sync, asks.fget))
-        points.SCHEDULER_STEP.set(Feature.FRAMEWORKS, partial(self._note_call, _OTHER))
+        points.SCHEDULER_STEP.set(Feature.FRAMEWORKS, self._step_scheduler)
         for name in (*_SAVING, *_ENDING):
             replace(kind, name, partial(self._sync_first, name))
         kind.save_state = unrecorded(kind.save_state)  # (a replay leaves it out)
@@ -118,11 +117,6 @@ class AccelerateAdapter:
         elif self._is_sharing and not self._is_in_loop:
             self._sampler = _LATER_SAMPLER
 
-    def _record_loss(self, original: Callable[..., Any], accelerator: Any, /, loss: Any, **kwargs: Any) -> Any:
-        result = original(accelerator, loss, **kwargs)
-        self._context.rank.past.on_loss(loss)
-        return result
-
     # The first step
 
     def _read_sync(self, original: Callable[[Any], bool], accelerator: Any) -> bool:
@@ -136,20 +130,22 @@ class AccelerateAdapter:
         if self._events is not None and (event != _ASK or self._events.endswith(_BACKWARD)):
             self._events += event
 
-    def _note_call(self, event: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    def _step_scheduler(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         result = original(*args, **kwargs)
-        self._note(event)
+        self._note(_OTHER)
         return result
 
-    def _backward(self, original: Callable[..., Any], accelerator: Any, /, *args: Any, **kwargs: Any) -> Any:
+    def _backward(self, original: Callable[..., Any], accelerator: Any, /, loss: Any, **kwargs: Any) -> Any:
         """If the script writes all gradients between two micro-batches, it clips a sum that no machine will have."""
-        if self._events is None or self._controller.training.is_run_by_trainer:
-            return self._note_call(_BACKWARD, original, accelerator, *args, **kwargs)
-        versions = _read_versions(accelerator)
+        is_judged = self._events is not None and not self._controller.training.is_run_by_trainer
+        versions = _read_versions(accelerator) if is_judged else []
         if len(versions) == len(self._versions) > 1 and all(map(operator.gt, versions, self._versions)):
             self._clips_early = True
-        result = self._note_call(_BACKWARD, original, accelerator, *args, **kwargs)
-        self._versions = [] if accelerator.gradient_state.sync_gradients else _read_versions(accelerator)
+        result = original(accelerator, loss, **kwargs)
+        self._note(_BACKWARD)
+        if is_judged:
+            self._versions = [] if accelerator.gradient_state.sync_gradients else _read_versions(accelerator)
+        self._context.rank.past.on_loss(loss)
         return result
 
     def _accumulate(self, original: Callable[..., None], accelerator: Any, /, *args: Any, **kwargs: Any) -> None:
