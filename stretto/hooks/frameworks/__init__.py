@@ -25,7 +25,9 @@ def install(rank: Rank, data: RankData, settings: Settings, say: Callable[[str],
     for package in ("lightning.pytorch", "pytorch_lightning"):
         when_imported(f"{package}.trainer.trainer", fall_back(LightningAdapter(context).patch, say))
     when_imported("optuna.trial", fall_back(OptunaAdapter(context).patch, say))
-    ForeignOptimizers(rank.step_with_scaler).install(say)
+    optimizers = ForeignOptimizers(rank.step_with_scaler)
+    when_imported("fastai.optimizer", fall_back(optimizers.patch_fastai, say))
+    when_imported("keras.optimizers", fall_back(optimizers.patch_keras, say))
     when_imported("keras.callbacks", fall_back(KerasLogs(data.controller, rank.leader).patch, say))
     if settings.is_dry_run:
         prevent_writes(context)

@@ -15,7 +15,6 @@ from torch.optim import Optimizer
 from ..intercept import points
 from ..intercept.patch import Function, assigned, replace
 from ..shared.features import Feature
-from ..shared.import_watch import fall_back, when_imported
 from ..shared.unrecorded import unrecorded
 from .signatures import has
 
@@ -53,10 +52,6 @@ class ForeignOptimizers:
         self._step_with_scaler = step_with_scaler
         self._stand_ins = WeakKeyDictionary[Any, _StandIn]()
 
-    def install(self, say: Callable[[str], None]) -> None:
-        when_imported("fastai.optimizer", fall_back(self._patch_fastai, say))
-        when_imported("keras.optimizers", fall_back(self._patch_keras, say))
-
     def _stand_in(self, optimizer: Any) -> _StandIn:
         if optimizer not in self._stand_ins:
             self._stand_ins[optimizer] = _StandIn()
@@ -66,7 +61,7 @@ class ForeignOptimizers:
         original(*args, **kwargs)
         self._stand_in(optimizer)
 
-    def _patch_fastai(self, module: Any) -> None:
+    def patch_fastai(self, module: Any) -> None:
         _replace(module.Optimizer, "__init__", self._construct)
         _replace(module.Optimizer, "step", self._step_fastai)
 
@@ -93,7 +88,7 @@ class ForeignOptimizers:
 
         return stand_in.step(step)
 
-    def _patch_keras(self, module: Any) -> None:
+    def patch_keras(self, module: Any) -> None:
         if any(base.__name__ == "TorchOptimizer" for base in module.Optimizer.__mro__):
             for name in ("_iterations", "_learning_rate", "_trainable_variables"):
                 if not has(module.Optimizer, f"self.{name}"):
