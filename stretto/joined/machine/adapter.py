@@ -1,4 +1,8 @@
-"""Implements :mod:`stretto.joined.machine.library` with an agent. No other module of ``stretto join`` touches one."""
+"""What the machine process uses of Stretto's library. No other module of ``stretto join`` touches an agent.
+
+It has two parts. :class:`AgentCollectives` holds no model, and is all that an all-reduce of gradients needs.
+:class:`AgentWeightExchange` holds the state of DiLoCo: the shared weights and the outer optimizer.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,6 @@ from stretto.core import Network, Strategy
 from stretto.core.devices import accelerator_in_use
 from stretto.core.storages import byte_view
 from stretto.hooks.shared.tiles import TileBucket
-from stretto.joined.machine.library import Collectives, WeightExchange
 from stretto.joined.protocol.gathering import CutOff
 from stretto.joined.protocol.ports import Exchange
 from stretto.joined.strategy import steps_to_next_exchange
@@ -56,11 +59,11 @@ class Connection:
     def label(self) -> int:
         return self._agent.label
 
-    def make_collectives(self) -> Collectives:
+    def make_collectives(self) -> AgentCollectives:
         """Return collectives for one caller. Each gather is sized by that caller's previous one."""
         return AgentCollectives(self._agent)
 
-    def make_weight_exchange(self, gpu: torch.device | None) -> WeightExchange:
+    def make_weight_exchange(self, gpu: torch.device | None) -> AgentWeightExchange:
         """Return the exchange of weights, which computes on this GPU or else on the CPU. Call it only once."""
         return AgentWeightExchange(self._agent, gpu)
 
@@ -69,7 +72,10 @@ class Connection:
 
 
 class AgentCollectives:
-    """The :class:`~stretto.joined.machine.library.Collectives` of an agent, which need not have prepared a model."""
+    """The members of a run and their collective operations, like a process group that survives failures.
+
+    All members call the collective operations in the same order. Machines are named by their labels.
+    """
 
     def __init__(self, agent: Agent) -> None:
         self._agent = agent
@@ -114,17 +120,25 @@ class AgentCollectives:
         return {label: found[label] for label in self.labels}
 
     def map_memory(self, file: int, nbytes: int) -> Tensor:
+        """Return the bytes of an open file, as memory for :meth:`sum_buckets`."""
         return self._agent.loop.peers_for(_GRADIENTS).map_memory(file, nbytes)
 
     def sum_buckets(
         self, buckets: Iterable[tuple[TileBucket, Tensor]], count: int, vote: Callable[[], bytes]
     ) -> list[bytes]:
+        """Sum ``count`` buckets over all machines in place, each as soon as it is yielded.
+
+        Returns:
+            Each machine's ``vote()`` after its last bucket; zeros if it is not in the sums. Votes have one length.
+        """
         return self._agent.loop.peers_for(_GRADIENTS).sum_tiles(buckets, count, vote, _GRADIENTS)
 
     def note_link(self, delay: float, rate: float) -> None:
+        """Call this after a probe of the link, so that the library need not fill the link again to measure it."""
         self._agent.loop.assume_network(round_network(Network(delay, min(rate, Network().rate))))
 
     def broadcast(self, tensors: Sequence[Tensor], holders: Sequence[int]) -> None:
+        """Overwrite the tensors with those of the ``holders``, which all have the same values."""
         peers = self._agent.loop.peers_for(_STATE)
         if list(holders) == [self.labels[0]]:
             peers.broadcast_tensors(tensors, _STATE)
@@ -134,24 +148,33 @@ class AgentCollectives:
             chunk.copy_(chunk if chosen is None else chosen)
 
     def average(self, tensors: Sequence[Tensor], sources: Sequence[int], weight: float) -> None:
+        """Overwrite the tensors with the uncompressed, weighted mean of the ``sources``."""
         if len(sources) > 1:
             average_uncompressed(tensors, self._agent.loop.peers_for(_STATE), weight=weight * (self.label in sources))
         else:
             self.broadcast(tensors, sources)
 
     def count(self, condition: bool) -> int | None:
+        """Return on how many machines the condition holds; None if this machine is no member."""
         total = self._agent.loop.peers_for(_STATE).sum([condition], _STATE)
         return None if total is None else round(float(total))
 
+    # For machines that join. These two calls are not collective.
+
     def keep_record(self, record: bytes) -> None:
+        """Keep these bytes for machines that wait to join."""
         self._agent.loop.keep_record(record)
 
     def fetch_record(self) -> bytes:
+        """Return what the members have passed to :meth:`keep_record`; nothing if they do not answer."""
         return self._agent.loop.fetch_record()
 
 
 class AgentWeightExchange:
-    """The :class:`~stretto.joined.machine.library.WeightExchange` of an agent.
+    """Averages parameters that the scripts have trained, and owns the shared weights and the outer optimizer's state.
+
+    It allocates both when it gets the parameters. The shared weights are those that all machines had after the last
+    exchange.
 
     An agent expects a model and an optimizer. It gets a list of the parameters, and a clock that only counts steps.
     Machines can join only in an exchange, so a list without parameters has one number in their place.
@@ -173,11 +196,20 @@ class AgentWeightExchange:
     def begin(
         self, parameters: Sequence[nn.Parameter], strategy: str, grow: Callable[[], Sequence[nn.Parameter]]
     ) -> None:
+        """Call this once, when the parameters have their first values. The strategy decides what each exchange has.
+
+        Args:
+            grow: is called if the others train more than this machine. It adds the next parameters, and returns all.
+        """
         self._follows_schedule = True
         self._add_new(parameters)
         self._prepare(strategy, grow)
 
     def begin_without_weights(self, grow: Callable[[], Sequence[nn.Parameter]]) -> None:
+        """Call this in place of :meth:`begin`, if the protocol decides what each exchange has.
+
+        The parameters come with :meth:`switch`, or from ``grow``. Until then, an exchange only lets machines join.
+        """
         self._module.register_parameter("placeholder", self._placeholder)
         self._prepare(_WITHOUT_WEIGHTS, grow)
 
@@ -187,9 +219,11 @@ class AgentWeightExchange:
 
     @property
     def has_weights(self) -> bool:
+        """Whether it has got any parameters."""
         return len(self._module) > 0
 
     def switch(self, parameters: Sequence[nn.Parameter], strategy: str) -> None:
+        """Continue with this strategy, and with any parameters that were appended. The weights must be equal."""
         self._add_new(parameters)
         self._loop.switch_now(strategy)
 
@@ -198,6 +232,14 @@ class AgentWeightExchange:
         self._placeholder.requires_grad_(not self.has_weights)  # (a frozen parameter is in no bucket)
 
     def exchange(self, exchange: Exchange, written: Sequence[Tensor]) -> bool:
+        """Average the parameters, and return False if a machine has joined meanwhile.
+
+        Args:
+            written: parameters that are already equal on all machines, and become the shared weights exactly.
+
+        Raises:
+            CutOff: the others have gone on without this machine. Call :meth:`join` next.
+        """
         loop = self._loop
         steps = exchange.steps
         order = None
@@ -223,13 +265,16 @@ class AgentWeightExchange:
                 torch.get_device_module(kind).empty_cache()  # (the script cannot use what this process keeps)
 
     def start_from(self, parameters: Sequence[Tensor]) -> None:
+        """Make these parameters, which are equal on all machines, the shared weights, without any momentum."""
         with torch.no_grad():
             self._loop.local_steps.script.share(parameters)
 
     def synchronize(self) -> None:
+        """Give all machines the same weights."""
         self._loop.synchronize_weights()
 
     def join(self) -> None:
+        """Wait for an exchange of the members, which gives this machine their weights and outer state."""
         members = self._agent.members
         has_returned = self._has_returned
         self._has_returned = False
@@ -239,51 +284,64 @@ class AgentWeightExchange:
         self._loop.catch_up()
 
     def shared_tensors(self) -> Mapping[int, Tensor]:
+        """Return the shared weights, by the ``id`` of their parameters."""
         return self._loop.local_steps.shared_tensors()
 
     def outer_state(self) -> list[Any]:
+        """Return the state of the outer optimizer for each of the :attr:`buckets`, without copying it."""
         return self._loop.local_steps.pseudo_gradients.shared_state()
 
     def load_outer_state(self, state: Sequence[Any]) -> None:
+        """Load what :meth:`outer_state` has returned for the same buckets."""
         with torch.no_grad():
             self._loop.local_steps.pseudo_gradients.load_shared(state)
 
     def skip_steps(self, steps: int) -> None:
+        """Count the steps that a saved run has made."""
         for _ in range(steps):
             self._loop.count_step()
 
     @property
     def buckets(self) -> list[Sequence[Tensor]]:
+        """The parameters, in the groups that share a state of the outer optimizer."""
         return [bucket.parameters for bucket in self._loop.local_steps.buckets]
 
     @property
     def weights_differ(self) -> bool:
+        """Whether the parameters may differ from those of another machine."""
         return self._loop.weights_differ
 
     @property
     def contributors(self) -> list[int]:
+        """The labels of the members that were in the last exchange, without those that joined or returned in it."""
         members = self._agent.members
         uids = self._loop.local_steps.last_result.contributors
         return [label for label, uid in zip(members.labels, members.uids, strict=True) if uid in uids]
 
     @property
     def uses_gpu(self) -> bool:
+        """Whether a GPU does all the arithmetic of the exchanges."""
         return self._has_gpu and not self._loop.device_lacks_room
 
     @property
     def strategy(self) -> Strategy:
+        """The strategy of the next exchange."""
         return self._agent.strategy
 
     @property
     def fragments(self) -> int:
+        """The number of parts of the model that can be exchanged separately."""
         return len(self._loop.local_steps.pseudo_gradients.fragments)
 
     @property
     def steps_to_exchange(self) -> int:
+        """The steps until the strategy's own schedule exchanges next."""
         return steps_to_next_exchange(self.strategy, self._agent.steps)
 
     def parameters_of(self, fragments: range) -> Sequence[Tensor]:
+        """Return the parameters in these fragments."""
         return self._loop.local_steps.parameters_of(fragments)
 
     def scheduled_parameters(self) -> tuple[Sequence[Tensor], Sequence[Tensor]]:
+        """Return the parameters that the next exchange of that schedule reads, and those that it changes."""
         return self._loop.local_steps.parameters_in(self.steps_to_exchange)

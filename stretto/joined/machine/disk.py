@@ -22,11 +22,11 @@ from stretto.hooks.messages.leader import TrainingHistory
 from stretto.hooks.messages.rounds import HOLD_SECONDS
 from stretto.hooks.shared.checkpoints import list_whole, step_of
 from stretto.joined.launch import Launch
+from stretto.joined.machine.adapter import AgentCollectives
 from stretto.joined.machine.backup import FoundBackup, MachineBackup
 from stretto.joined.machine.disk_tensors import DiskTensors
 from stretto.joined.machine.earlier_files import return_archive
 from stretto.joined.machine.host import ThisHost
-from stretto.joined.machine.library import Collectives
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.model import Model
 from stretto.joined.machine.result import MachineResult
@@ -75,7 +75,7 @@ class ThisDisk(Disk):
         self,
         launch: Launch,
         host: ThisHost,
-        group: Collectives,
+        group: AgentCollectives,
         model: Model,
         memory: SharedMemory,
         on_disk: DiskTensors,

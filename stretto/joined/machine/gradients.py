@@ -13,7 +13,7 @@ from torch import Tensor
 
 from stretto.hooks.messages.gradients import WriteGradients
 from stretto.hooks.shared.tiles import Precision, TileBucket, TileLayout, lay_out
-from stretto.joined.machine.library import Collectives
+from stretto.joined.machine.adapter import AgentCollectives
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.ports import Script, Sum
 
@@ -34,7 +34,7 @@ class _Stage(NamedTuple):
 class GradientBuffer:
     """The memory in which gradients are summed. Implements :class:`stretto.joined.protocol.ports.GradientBuffer`."""
 
-    def __init__(self, collectives: Collectives, memory: SharedMemory) -> None:
+    def __init__(self, collectives: AgentCollectives, memory: SharedMemory) -> None:
         self._collectives = collectives
         self._memory = memory
         self.is_in_memory = False

@@ -23,8 +23,8 @@ from stretto.core.decoding import decode_msgpack
 from stretto.core.storages import byte_view, own_storage
 from stretto.errors import NetworkError, TurnedAway
 from stretto.hooks.shared.checksum import checksum
+from stretto.joined.machine.adapter import AgentCollectives, AgentWeightExchange
 from stretto.joined.machine.disk_tensors import DiskTensors
-from stretto.joined.machine.library import Collectives, WeightExchange
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.parked_weights import ParkedWeights
 from stretto.joined.machine.updates import Updates, divide
@@ -64,8 +64,8 @@ class Model:
 
     def __init__(
         self,
-        collectives: Collectives,
-        exchange: WeightExchange,
+        collectives: AgentCollectives,
+        exchange: AgentWeightExchange,
         memory: SharedMemory,
         host: Host,
         config: RunConfig,

@@ -8,8 +8,8 @@ import torch
 
 from stretto.checkpoint.state_tree import dtype_named
 from stretto.errors import NetworkError
+from stretto.joined.machine.adapter import AgentCollectives
 from stretto.joined.machine.disk_tensors import DiskTensors
-from stretto.joined.machine.library import Collectives
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.saved.header import Header
 from stretto.joined.saved.run import SavedRun
@@ -17,7 +17,7 @@ from stretto.joined.saved.run import SavedRun
 _LOST_WITH_RUN: Final = "a machine was lost while it sent the saved run; start the run again with --resume"
 
 
-def fetch_saved(group: Collectives, own: SavedRun | None, disk: DiskTensors) -> SavedRun | None:
+def fetch_saved(group: AgentCollectives, own: SavedRun | None, disk: DiskTensors) -> SavedRun | None:
     """Return the latest run that any machine has saved, a complete one first. All machines call it together."""
     reached = (own.header.is_complete, own.header.state.steps, own.header.state.round) if own is not None else ()
     has_lost_one = False
@@ -34,7 +34,7 @@ def fetch_saved(group: Collectives, own: SavedRun | None, disk: DiskTensors) -> 
     return None
 
 
-def _receive(group: Collectives, own: SavedRun | None, source: int, disk: DiskTensors) -> SavedRun | None:
+def _receive(group: AgentCollectives, own: SavedRun | None, source: int, disk: DiskTensors) -> SavedRun | None:
     """Return None if the source is lost meanwhile."""
     offer = [(own.header, [(tuple(x.shape), str(x.dtype)) for x in own.tensors])] if own is not None else []
     found = gather(group, offer, list[tuple[Header, list[tuple[tuple[int, ...], str]]]])

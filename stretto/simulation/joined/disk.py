@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from stretto.joined.machine import optimizer_state
+from stretto.joined.machine.adapter import AgentCollectives
 from stretto.joined.machine.disk_tensors import DiskTensors
-from stretto.joined.machine.library import Collectives
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.model import Model
 from stretto.joined.machine.saved_transfer import fetch_saved
@@ -60,7 +60,7 @@ class ToyDisk(Disk):
     def __init__(
         self,
         files: Mapping[int, Files],
-        group: Collectives,
+        group: AgentCollectives,
         model: Model,
         memory: SharedMemory,
         rng: random.Random,
