@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import count
 from typing import Any, Final
 
 import torch
@@ -22,7 +23,6 @@ from stretto.core.storages import byte_view
 from stretto.hooks.shared.tiles import TileBucket
 from stretto.joined.protocol.gathering import CutOff
 from stretto.joined.protocol.ports import Exchange
-from stretto.joined.strategy import steps_to_next_exchange
 from stretto.launch.environment import read_identity
 from stretto.training.clock import Clock
 from stretto.training.local.synchronizer import ExchangeOrder
@@ -335,8 +335,12 @@ class AgentWeightExchange:
 
     @property
     def steps_to_exchange(self) -> int:
-        """The steps until the strategy's own schedule exchanges next."""
-        return steps_to_next_exchange(self.strategy, self._agent.steps)
+        """The steps until the strategy's own schedule next sends weights, or applies their mean."""
+        steps = self._agent.steps
+        schedule = self.strategy.schedule
+        delay = self.strategy.landing.behind
+        due = (at for at in count(steps) if schedule.due(at) or (at >= delay and schedule.due(at - delay)))
+        return next(due) + 1 - steps
 
     def parameters_of(self, fragments: range) -> Sequence[Tensor]:
         """Return the parameters in these fragments."""

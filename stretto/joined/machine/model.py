@@ -32,11 +32,12 @@ from stretto.joined.protocol.divisions import sync_mode_of
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.ports import Block, Bucket, Exchange, Host, Script
-from stretto.joined.protocol.run_state import RunConfig, RunState
+from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig, RunState
 from stretto.joined.protocol.state_transfer import BUCKET_BYTES
+from stretto.joined.protocol.sync.cadence import FRAGMENTS
 from stretto.joined.saved.header import Header
 from stretto.joined.saved.run import SavedRun
-from stretto.joined.strategy import default_strategy
+from stretto.strategies import streaming_diloco
 from stretto.strategies.steady_outer import Steady
 
 _RECORD_SECONDS: Final = 30.0
@@ -478,6 +479,15 @@ class Model:
             return self._exchange.exchange(exchange, written)
         self._parked.copy_from(written)
         return not exchange.admits or self._exchange.exchange(exchange, [])
+
+
+def default_strategy(blocks: int, *, equalizes: bool) -> str:
+    """Return the default strategy for this number of blocks. The protocol decides when each fragment is exchanged.
+
+    >>> default_strategy(100, equalizes=True)
+    'streaming_diloco(16, 8, 0, outer=steady, codec=int4)'
+    """
+    return str(streaming_diloco(MIN_INTERVAL, min(FRAGMENTS, blocks), 0, outer=Steady(equalizes), codec="int4"))
 
 
 def _shape_of(block: Block) -> tuple[int, ...]:
