@@ -79,8 +79,6 @@ class Model:
         self.config = config
         self.slots: dict[Slot, Tensor] = {}
         self._parameters: dict[Block, nn.Parameter] = {}
-        self._blocks: dict[int, Block] = {}
-        """The blocks, by the ``id`` of their parameters."""
         self.drift = 0.0
         self.skipped_rounds = 0
         self._stages = 0
@@ -139,7 +137,6 @@ class Model:
             # The factors of LoRA overshoot with it.
             is_flat = self.config.is_default and block.slot.tensor in self.config.unequalized
             self._parameters[block] = nn.Parameter(x.view(-1) if is_flat else x)
-            self._blocks[id(self._parameters[block])] = block
         self._stages += 1
 
     def _begin(self) -> None:
@@ -204,8 +201,8 @@ class Model:
         """Drop all slots. Only a run without local steps can."""
         self._memory.forget_slots()
         self._parked.clear()
-        for held in (self.slots, self._parameters, self._blocks):
-            held.clear()
+        self.slots.clear()
+        self._parameters.clear()
         self._stages = self.skipped_rounds = 0
         self.publish(replace(self.config, stages=[], unequalized=(), frozen=b"", division="", shape=""))
 
@@ -239,7 +236,7 @@ class Model:
         for slots in config.stages[self._stages :]:
             self._allocate(slots)
         self._parked.make_room(self._parameters.values())
-        self._collectives.broadcast([self._parked.tensors[key] for key in self._blocks], [sender])
+        self._collectives.broadcast([self._parked.tensors[id(p)] for p in self._parameters.values()], [sender])
 
     def _fetch_record(self) -> None:
         """Ask the other machines for their record, and wait until they train more than this machine has.
@@ -275,7 +272,7 @@ class Model:
     @property
     def is_growing(self) -> bool:
         """Whether some slots have no shared weights yet."""
-        return len(self._blocks) != len(self._shared_tensors())
+        return len(self._parameters) != len(self._shared_tensors())
 
     def snapshot(self, state: RunState) -> SavedRun:
         """Return the run between two rounds. Its tensors are not copied."""
@@ -291,16 +288,16 @@ class Model:
             buckets=buckets,
             outer=outer.metadata.decode(),
         )
-        weights = (shared[key].view(_shape_of(block)) for key, block in self._blocks.items())
+        weights = (shared[id(p)].view(_shape_of(block)) for block, p in self._parameters.items())
         return SavedRun(header, [*weights, *outer.tensors])
 
     def _layout(self) -> tuple[list[int], list[list[int]]]:
         """Return the slot of each block, and the blocks of each bucket."""
         slots = {slot: i for i, slot in enumerate(self.slots)}
-        blocks = {key: i for i, key in enumerate(self._blocks)}
+        blocks = {id(p): i for i, p in enumerate(self._parameters.values())}
         exchanged = self._exchange.buckets if self._exchange.has_weights else []
         buckets = [[blocks[id(p)] for p in bucket] for bucket in exchanged]
-        return [slots[block.slot] for block in self._blocks.values()], buckets
+        return [slots[block.slot] for block in self._parameters], buckets
 
     def load(self, saved: SavedRun) -> None:
         """Load a saved run. Its slots are added stage by stage, as on a machine that joins later."""
@@ -401,7 +398,7 @@ class Model:
 
     def _find_blocks(self, parameters: Iterable[Tensor]) -> list[Block]:
         ids = set(map(id, parameters))
-        return [block for key, block in self._blocks.items() if key in ids]
+        return [block for block, p in self._parameters.items() if id(p) in ids]
 
     def share(self, bucket: Bucket, script: Script | None, weight: float) -> None:
         """Give the script these tensors. If a source is lost meanwhile, all scripts keep their own."""

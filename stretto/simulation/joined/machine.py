@@ -60,7 +60,9 @@ class _WatchedModel(Model):
 
     def copy_shared(self) -> NDArray[np.float32]:
         shared = self._shared_tensors()
-        return np.array([shared[key].numpy() for key in self._blocks if key in shared], np.float32)
+        return np.array(
+            [shared[key].numpy() for key in map(id, self._parameters.values()) if key in shared], np.float32
+        )
 
     def exchange(self, exchange: Exchange) -> bool:
         before = self.copy_shared()
