@@ -26,7 +26,6 @@ from stretto.hooks.shared.checksum import checksum
 from stretto.joined.machine.adapter import AgentCollectives, AgentWeightExchange
 from stretto.joined.machine.disk_tensors import DiskTensors
 from stretto.joined.machine.memory import SharedMemory
-from stretto.joined.machine.parked_weights import ParkedWeights
 from stretto.joined.machine.updates import Updates, divide
 from stretto.joined.protocol.divisions import sync_mode_of
 from stretto.joined.protocol.gathering import gather
@@ -84,13 +83,15 @@ class Model:
         self._stages = 0
         self._has_begun = False
         self.has_local_steps = False
-        self._parked = ParkedWeights(disk)
+        self._disk = disk
+        self._parked: dict[int, Tensor] = {}
+        """By the ``id`` of their parameters. It is replaced, never changed, since other threads save the run."""
         self._is_in_memory = False
         self.updates = Updates(memory, self._parameters, self._shared_tensors)
 
     def _shared_tensors(self) -> Mapping[int, Tensor]:
         """Return the shared weights, by the ``id`` of their parameters."""
-        return self._exchange.shared_tensors() if self._exchange.has_weights else self._parked.tensors
+        return self._exchange.shared_tensors() if self._exchange.has_weights else self._parked
 
     @property
     def fragments(self) -> int:
@@ -148,7 +149,7 @@ class Model:
 
     def _switch(self, strategy: str) -> None:
         self._exchange.switch(list(self._parameters.values()), strategy)
-        self._parked.clear()
+        self._parked = {}
 
     # The parked weights
 
@@ -161,7 +162,9 @@ class Model:
         if not self._is_in_memory:
             if self._is_large:
                 self._memory.release_gradients()
-            self._parked.copy_to(self._parameters.values())
+            for p in self._parameters.values():
+                if id(p) in self._parked:
+                    p.data.copy_(self._parked[id(p)])
             self._is_in_memory = True
 
     def park(self) -> None:
@@ -170,6 +173,15 @@ class Model:
             if self._is_large:
                 self._memory.release_slots()
             self._is_in_memory = False
+
+    def _make_room_on_disk(self, parameters: Collection[Tensor]) -> None:
+        lacking = [p for p in parameters if id(p) not in self._parked]
+        self._parked = self._parked | dict(zip(map(id, lacking), self._disk.empty_like(lacking), strict=True))
+
+    def _copy_to_disk(self, parameters: Collection[Tensor]) -> None:
+        self._make_room_on_disk(parameters)
+        for p in parameters:
+            self._parked[id(p)].copy_(p.data)
 
     def begin_local_steps(self) -> None:
         """Keep the weights in the memory from now on. All machines call it before they exchange updates."""
@@ -200,7 +212,7 @@ class Model:
     def forget(self) -> None:
         """Drop all slots. Only a run without local steps can."""
         self._memory.forget_slots()
-        self._parked.clear()
+        self._parked = {}
         self.slots.clear()
         self._parameters.clear()
         self._stages = self.skipped_rounds = 0
@@ -211,7 +223,7 @@ class Model:
     def join(self) -> None:
         """Wait for a round of the other machines, which gives this machine their weights."""
         self.park()
-        self._parked.clear()
+        self._parked = {}
         if not self._has_begun:
             self._fetch_record()
             self.has_local_steps = not self.config.is_default
@@ -235,8 +247,8 @@ class Model:
         )
         for slots in config.stages[self._stages :]:
             self._allocate(slots)
-        self._parked.make_room(self._parameters.values())
-        self._collectives.broadcast([self._parked.tensors[id(p)] for p in self._parameters.values()], [sender])
+        self._make_room_on_disk(self._parameters.values())
+        self._collectives.broadcast([self._parked[id(p)] for p in self._parameters.values()], [sender])
 
     def _fetch_record(self) -> None:
         """Ask the other machines for their record, and wait until they train more than this machine has.
@@ -313,7 +325,7 @@ class Model:
             if not self._has_begun:
                 self._begin()
         if not self.has_local_steps:
-            self._parked.copy_from(self._parameters.values())
+            self._copy_to_disk(self._parameters.values())
             self.park()
             return
         if header.config.is_default or self._stages > 1 or header.strategy != str(self._exchange.strategy):
@@ -379,7 +391,7 @@ class Model:
         if self._exchange.has_weights:
             self._exchange.start_from(parameters)
         else:
-            self._parked.copy_from(parameters)
+            self._copy_to_disk(parameters)
 
     def stop_equalizing(self) -> None:
         self._switch(default_strategy(len(self._parameters), equalizes=False))
@@ -474,7 +486,7 @@ class Model:
         written = self._unite_written(exchange)
         if self._exchange.has_weights:
             return self._exchange.exchange(exchange, written)
-        self._parked.copy_from(written)
+        self._copy_to_disk(written)
         return not exchange.admits or self._exchange.exchange(exchange, [])
 
 
