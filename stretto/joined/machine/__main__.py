@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import math
 import os
 import signal
 import sys
@@ -21,6 +22,7 @@ import torch
 from stretto.core.decoding import decode_json
 from stretto.core.linux import usable_cores
 from stretto.core.logging import logger
+from stretto.core.signals import FOR_SCRIPTS
 from stretto.core.user_messages import CommonWarning, report
 from stretto.errors import DataError, StrettoError, TurnedAway, UsageError
 from stretto.joined.launch import Launch
@@ -28,7 +30,6 @@ from stretto.joined.machine.adapter import Connection
 from stretto.joined.machine.disk import ThisDisk
 from stretto.joined.machine.driver import make_machine
 from stretto.joined.machine.script import RunningScript
-from stretto.joined.machine.warnings import pass_on_warnings
 from stretto.joined.protocol.machine import Machine
 from stretto.joined.protocol.start import CommandFailed
 from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder
@@ -39,6 +40,8 @@ _LEAVE_SECONDS: Final = 5.0
 _BLAME_SECONDS: Final = 30.0
 _STUCK_SECONDS: Final = 5.0
 _POLL_SECONDS: Final = 0.1
+_WARNING_POLL_SECONDS: Final = 0.25
+_SAME_WARNING_SECONDS: Final = 2.0
 
 
 class _Stop:
@@ -85,6 +88,25 @@ class _Stop:
                 script.kill_if_stuck()
 
 
+def _pass_on_warnings(folder: RunFolder, disk: ThisDisk) -> None:
+    """Pass on SIGUSR1 and SIGUSR2, by which a scheduler warns a job of its end.
+
+    The launcher notes each in the run's folder. One that this process gets too was sent to the whole job.
+    """
+    received_at = dict.fromkeys(map(int, FOR_SCRIPTS), -math.inf)
+
+    def follow() -> None:
+        while True:
+            number = folder.pop_warning()
+            time.sleep(_WARNING_POLL_SECONDS)
+            if number and time.monotonic() > received_at[number] + _SAME_WARNING_SECONDS and (script := disk.script):
+                script.warn(number)
+
+    for number in FOR_SCRIPTS:
+        signal.signal(number, lambda got, _: received_at.update({got: time.monotonic()}))
+    threading.Thread(target=follow, name="stretto warnings", daemon=True).start()
+
+
 def _open_gpu(index: int) -> torch.device:
     """Return this GPU. The driver takes its memory now, before the script looks how much is free.
 
@@ -124,7 +146,7 @@ def main(launch: Launch) -> int:
         gpu = None if launch.exchange_gpu is None else _open_gpu(launch.exchange_gpu)
         stop.rounds, stop.disk = make_machine(connection, launch, gpu)
         if folder is not None:
-            pass_on_warnings(folder, lambda: stop.disk.script if stop.disk else None)
+            _pass_on_warnings(folder, stop.disk)
         code = stop.rounds.run()
     except StrettoError as e:
         if isinstance(e, CommandFailed) and folder is not None and not (launch.resumes or folder.has_saved_state):
