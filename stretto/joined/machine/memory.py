@@ -79,9 +79,6 @@ class SharedMemory:
     def has_false_past(self) -> bool:
         return bool(self._header[HAS_FALSE_PAST])
 
-    def reset_past(self) -> None:
-        self._header[HAS_FALSE_PAST] = 0
-
     def wish_for_copy(self) -> None:
         self._header[IS_SAVE_WANTED] = 1
 
@@ -104,8 +101,10 @@ class SharedMemory:
     def ends_by_default(self) -> bool:
         return bool(self._header[ENDS_BY_DEFAULT])
 
-    def reset_signals(self) -> None:
-        for index in (IS_SAVE_WANTED, IS_LAST_SAVE, SYNC_STEP, IS_ENDING, ENDS_BY_DEFAULT):
+    def reset_flags(self) -> None:
+        """Call it before each start of the command."""
+        signals = (IS_SAVE_WANTED, IS_LAST_SAVE, SYNC_STEP, IS_ENDING, ENDS_BY_DEFAULT)
+        for index in (IS_UNFINISHED, HAS_FALSE_PAST, *signals):
             self._header[index] = 0
 
     def set_fetching(self, is_fetching: bool) -> None:

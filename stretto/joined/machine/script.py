@@ -126,9 +126,7 @@ class RunningScript:
         self._ranks = Ranks(self._memory.file)
         port = 0 if self._launch.gpus is None else find_free_port()
         self._told: Briefing | None = None
-        self._memory.pop_unfinished()
-        self._memory.reset_past()
-        self._memory.reset_signals()
+        self._memory.reset_flags()
         settings = settings_for(self.config, self.machine, self.briefing, self._ranks.address, port)
         self._shortcuts.on_start()
         disabled = (*settings.disabled_shortcuts, *self._shortcuts.disabled)
