@@ -26,8 +26,6 @@ from stretto.launch.hosts import ssh
 from stretto.launch.hosts.run import Run
 from stretto.launch.hosts.ssh import HostError
 
-_DECODING: Final = threading.Lock()
-"""msgspec crashes if two threads decode a type for the first time."""
 _KEEP_ALIVE: Final = " -o ServerAliveInterval=15"
 _ANSWER_SECONDS: Final = 300.0
 """A folder on a network disk may take long to list."""
@@ -52,9 +50,7 @@ class Hosts:
 
     def ask(self, index: int, request: Request, kind: Any) -> Any:
         with self._call(index, request, _ANSWER_SECONDS) as (reader, _):
-            answer = output_folder.read_greeting(reader)
-            with _DECODING:
-                return decode_json(answer, kind)
+            return decode_json(output_folder.read_greeting(reader), kind)
 
     def gather_offers(self) -> tuple[dict[int, Offer], dict[int, str]]:
         """Return what the hosts have of the run, and why the other hosts have not answered.

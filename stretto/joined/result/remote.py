@@ -8,11 +8,12 @@ import sys
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import TypeAlias
 
 import msgspec
 from msgspec import Struct
 
+from stretto.core.decoding import decode_json
 from stretto.errors import DataError, UsageError
 from stretto.joined.backup.source import BackupSource, StepNote
 from stretto.joined.backup.store import Backup, BackupStore
@@ -93,8 +94,6 @@ class AskWorth(Struct, frozen=True, tag=True):
 
 
 Request: TypeAlias = Inspect | Take | CreateFolders | Ask | SendFolder | SendFile | SendBackup | TakeBackup | AskWorth
-_REQUESTS: Final = msgspec.json.Decoder(Request)
-"""Made at once, since msgspec crashes if two threads decode a type for the first time."""
 
 
 class Weights(Struct, frozen=True, order=True):
@@ -131,7 +130,8 @@ def serve(reader: Stream, writer: Stream) -> None:
 
     writer.write(b"\n")  # (after whatever the login shell has printed)
     with output_folder.telling_failure(writer):
-        match request := _REQUESTS.decode(reader.readline()):
+        request: Request = decode_json(reader.readline(), Request)
+        match request:
             case Inspect():
                 answer(_inspect(request))
             case Take():
