@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Final
 
 import torch
-from torch import Tensor
 
 from stretto.checkpoint.state_tree import as_bytes
 from stretto.core.logging import logger
@@ -58,13 +57,14 @@ class Continuation:
 
     # The attachments
 
-    def pack(self) -> list[tuple[StateTensor, Tensor]]:
-        """Return them as entries of the optimizer state. Call it while the script waits."""
-        packed = []
+    def pack(self, state: OptimizerState) -> OptimizerState:
+        """Return the optimizer state with them as further entries. Call it while the script waits."""
+        packed = OptimizerState(state.global_step, list(state.entries), list(state.tensors))
         for name in self._attachments.list_names():
             with (self._attachments.folder / name).open("rb") as file:
                 x = torch.frombuffer(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY), dtype=torch.uint8)
-            packed.append((StateTensor(ATTACHMENT + name, "torch.uint8", len(x), 0, is_averaged=False), x))
+            packed.entries.append(StateTensor(ATTACHMENT + name, "torch.uint8", len(x), 0, is_averaged=False))
+            packed.tensors.append(x)
         return packed
 
     def unpack(self, state: OptimizerState | None) -> None:

@@ -113,12 +113,7 @@ class ScriptState:
 
     def _copy_optimizer(self, script: Script, global_step: int) -> OptimizerState | None:
         state = optimizer_state.copy_from(script, self._memory, self._disk, global_step)
-        if state is None or not script.briefing.is_alone:
-            return state
-        attached = self._continuation.pack()
-        return OptimizerState(
-            global_step, [*state.entries, *(x for x, _ in attached)], [*state.tensors, *(x for _, x in attached)]
-        )
+        return self._continuation.pack(state) if state is not None and script.briefing.is_alone else state
 
     def keep_optimizer(self, script: Script, global_step: int) -> None:
         ahead = self._ahead
