@@ -98,7 +98,7 @@ class FileGuard:
             case "os.remove", (name, folder):
                 self._record(start.before_removal, name, folder)
             case "os.rename", (source, target, source_folder, target_folder):
-                if start.new_files.has(source := resolve(source, source_folder)):
+                if start.has_created(source := resolve(source, source_folder)):
                     self._record(start.before_creation, target, target_folder)
                 for path in (*walk_files(source), resolve(target, target_folder)):
                     self._record(start.before_change, path)

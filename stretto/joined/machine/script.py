@@ -18,7 +18,7 @@ from stretto.core import native, user_messages
 from stretto.core.logging import logger
 from stretto.errors import UsageError
 from stretto.hooks.encoding import decode
-from stretto.hooks.files.new_files import NewFiles
+from stretto.hooks.files.first_start import read_new_files
 from stretto.hooks.messages.gradients import Gradients, Proceed, ReadGradients, WriteGradients
 from stretto.hooks.messages.leader import Answer, Briefing, Interrupt, Question, RecordPiece, TrainingHistory
 from stretto.hooks.messages.rounds import (
@@ -589,7 +589,7 @@ class RunningScript:
             self.files.discard()
         if self._continuation is not None:
             self._continuation.put_back()
-        of_set_up, of_training = NewFiles(self.undo_log.config.folder).read()
+        of_set_up, of_training = read_new_files(self.undo_log.config)
         self.files_of_set_up += of_set_up
         self.files_of_training += of_training
         self.replaced_files |= self.undo_log.list_replaced()
