@@ -4,6 +4,7 @@ import gc
 from collections import deque, namedtuple
 from contextlib import nullcontext
 from dataclasses import dataclass
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -19,6 +20,7 @@ from stretto.hooks.calls.recording import Recording
 from stretto.hooks.calls.trees import leaves, map_leaves
 from stretto.hooks.shared.errors import UsageError
 from stretto.hooks.shared.shortcut_use import Shortcuts
+from stretto.hooks.turns.outputs import TurnOutputs
 
 Pair = namedtuple("Pair", "first second")
 
@@ -30,6 +32,22 @@ class Box:
 
 def call_of(module, *args):
     return Call(nn.Module.__call__, args, {}, module)
+
+
+def test_an_idle_turn_gets_no_output_of_another_temporary_module():
+    net = nn.Sequential(nn.Linear(4, 5), nn.Linear(5, 6), nn.Linear(6, 7))
+    x = torch.ones(2, 4)
+    outputs = TurnOutputs(SimpleNamespace(keeps_orders=False), lambda: None)
+
+    def find_width(method, layers):
+        part = net[:layers]
+        return method(part, call_of(part, x)).shape[1]
+
+    for _ in range(50):
+        outputs.forget()
+        assert [find_width(outputs.record, layers) for layers in (1, 2, 3)] == [5, 6, 7]
+        outputs.begin_idle_step()
+        assert [find_width(outputs.repeat, layers) for layers in (3, 2, 1)] == [7, 6, 5]
 
 
 def test_a_mapped_tree_keeps_its_containers_and_the_order_of_its_leaves():

@@ -36,6 +36,7 @@ _WATCHED_CALLS: Final = 2
 class _Result:
     """What a call has returned for inputs with these ``samples``, and how it has left the generators."""
 
+    module: nn.Module  # Otherwise a temporary one, such as net[:4], could leave its id to another.
     samples: list[Tensor]
     outputs: Kept
     generators: GeneratorStates
@@ -102,7 +103,7 @@ class TurnOutputs:
             outputs = call.make()
         may_leave_out = module not in self._fully_read
         kept = Kept(outputs, is_known_to_write=self._script_writes, parking=self.parking, may_leave_out=may_leave_out)
-        result = _Result(samples, kept, GeneratorStates(without_cpu=self._streams.keeps_orders))
+        result = _Result(module, samples, kept, GeneratorStates(without_cpu=self._streams.keeps_orders))
         _watch_graph(outputs, ref(result))
         self._returned.update({id(x): x for x in list_tensors(outputs) if x.grad_fn is not None})
         self._results.setdefault(key, []).append(result)
