@@ -16,6 +16,7 @@ import pytest
 from msgspec.structs import replace
 
 from stretto.cli import main
+from stretto.joined.hosts import invited  # noqa: F401  (imported later, it would keep a patched name)
 from stretto.joined.launcher import launch_of
 from stretto.joined.machine.result import MachineResult
 from stretto.joined.protocol.status import Status

@@ -43,8 +43,10 @@ def test_a_history_counts_on_the_best_checkpoint_before_that_has_arrived():
     )
     controller = SimpleNamespace(counter=SimpleNamespace(global_step=9), syncs=SimpleNamespace(steps_since_sync=1))
     state = TrainerState(trainer, None)
-    history = RankHistory(controller, SimpleNamespace(training=1), MagicMock(framework=state))
+    own = MagicMock(framework=state)
+    history = RankHistory(controller, SimpleNamespace(training=1), own)
     with history.following(state):
+        own.following.assert_called_once_with(state)
         assert history.describe().checkpoints == {(0, "checkpoint-4"), (0, "checkpoint-8")}
 
 

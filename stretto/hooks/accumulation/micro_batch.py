@@ -219,9 +219,8 @@ class MicroBatch:
             for slot, x in zip(entry.outputs, tensors, strict=True):
                 slot.shape = tuple(x.shape)
                 slot.requires_grad = x.requires_grad
-            if call.module is not None and self._state.examples.has_seen(
-                entry.key
-            ):  # (not the graphs of an evaluation)
+            # The graphs of an evaluation are left out.
+            if call.module is not None and self._state.examples.has_seen(entry.key):
                 self._model_outputs += [x.grad_fn for x in tensors]
         if not self.has_backward:
             self._lessons.append((None if call.module is None else entry.lineage, lesson))

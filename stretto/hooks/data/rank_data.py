@@ -1,4 +1,4 @@
-"""The data of one rank: passes the script's events on to the parts that watch, check and divide."""
+"""The data of one rank: counts the script's steps, and passes its events on to the parts that check and divide."""
 
 from __future__ import annotations
 

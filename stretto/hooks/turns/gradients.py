@@ -136,7 +136,7 @@ class TurnGradients:
 
 
 class EarlierSum:
-    """Copies of the ``gradients`` of earlier turns in a cycle. Each waits off the device, and is added once."""
+    """Copies of the ``gradients`` of earlier turns, safe from ``zero_grad()`` and mostly off the device."""
 
     def __init__(self, gradients: Iterable[tuple[Tensor, Tensor]] = ()) -> None:
         self._kept: dict[Tensor, Tensor] = {}

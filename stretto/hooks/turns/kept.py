@@ -1,4 +1,7 @@
-"""Keeps a batch or an output as it is now, although the loop may change it in place."""
+"""Keeps a batch or an output as it is now, although the loop may change it in place.
+
+Large outputs that the loop has not read are left out, and computed if it reads them after all.
+"""
 
 from __future__ import annotations
 

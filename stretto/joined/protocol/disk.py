@@ -37,7 +37,7 @@ class Saved(NamedTuple):
 
 
 class Disk:
-    """This one keeps only the ``record``, in memory. See :class:`stretto.joined.machine.disk.ThisDisk`."""
+    """The base of :class:`stretto.joined.machine.disk.ThisDisk` and of the simulator's disk. It keeps the ``record``."""
 
     def __init__(self) -> None:
         self.record = Record()

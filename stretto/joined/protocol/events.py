@@ -44,6 +44,7 @@ class _PlainFields(TypedDict, total=False):
 
 def update(state: RunState, **values: Unpack[_PlainFields]) -> RunState:
     """These values have been measured or chosen."""
+    assert values.keys() <= _PlainFields.__optional_keys__
     return replace(state, **values)
 
 
