@@ -18,7 +18,7 @@ from ..settings import Settings
 from ..shared.recipes import NO_LOADER, Recipe
 from ..shared.seeds import derive_seed
 from ..shared.shortcut_use import Shortcuts
-from ..shared.torch_internals import count_ranks
+from ..shared.torch_internals import count_ranks, is_elastic_restart
 from ..step.controller import StepController
 from . import patches
 from .bookmark import Bookmark
@@ -50,7 +50,7 @@ class RankData:
         self.shortcuts = Shortcuts(settings.shortcut_file, settings.disabled_shortcuts)
         self._seed = options.seed
         self._say = say
-        self.controller = StepController(settings)
+        self.controller = StepController(settings, is_elastic_restart=is_elastic_restart())
         shard = Interleaving(settings.machine, settings.shares or [1] * settings.machines)
         training = self.controller.training if settings.keeps_shuffle else None
         self.streams = RandomStreams(settings.machine, training, demands_orders=options.gradient_bits is not None)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import replace
@@ -24,7 +23,7 @@ from ..settings import Settings
 from ..shared.devices import DeviceLag, check_not_captured
 from ..shared.evaluations import find_loss
 from ..shared.features import Feature
-from ..shared.torch_internals import count_ranks, find_rank
+from ..shared.torch_internals import count_ranks, find_rank, is_elastic_restart
 from ..shared.unrecorded import unrecorded
 from ..step.optimizer_calls import ParameterSet
 from ..step.values import EpochProgress
@@ -613,6 +612,6 @@ class Rank:
             lacks_past=self.own_state.lacks_past,
             is_unannounced=is_saving or not controller.syncs.can_admit(before_save=not is_in_step),
             takes_past_after=self.history.known_step if self.own_state.awaits_past else None,
-            is_elastic_restart=os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0",
+            is_elastic_restart=is_elastic_restart(),
             process=self.process,
         )

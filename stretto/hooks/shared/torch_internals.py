@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
@@ -119,6 +120,11 @@ def find_rank() -> int:
 
 def count_ranks() -> int:
     return torch.distributed.get_world_size() if has_process_group() else 1
+
+
+def is_elastic_restart() -> bool:
+    """Return whether torchrun has started this rank again."""
+    return os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
 
 
 def local_tensor(x: Tensor) -> Tensor:

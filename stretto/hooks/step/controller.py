@@ -53,13 +53,14 @@ class StepController:
         work: the micro-batches of the step in progress.
     """
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, *, is_elastic_restart: bool = False) -> None:
         self._has_last_step = settings.options.last_step is not None
         self._phases = Phases()
         self._is_sync_inside_step = False
         self.training = ScriptTraining(settings)
         self.counter = StepCounter()
-        self.orders = RunOrders(settings, self.training, self.counter)
+        is_restarted = settings.briefing.has_begun or is_elastic_restart
+        self.orders = RunOrders(settings.fractions, self.training, self.counter, is_restarted=is_restarted)
         self.syncs = SyncSchedule(settings, self._phases, self.training, self.counter, self.orders)
         self.all_reduce = AllReduceSchedule(settings, self._phases, self.training, self.orders, self.syncs)
         self._clear_work()

@@ -7,11 +7,9 @@ epochs it never does: it trains at once, and ``data/bookmark.py`` leaves out the
 
 from __future__ import annotations
 
-import os
 from dataclasses import replace
 
 from ..messages.rounds import Resume
-from ..settings import Settings
 from ..shared.assignments import Assignment, StepAssignment, assignment_at
 from ..shared.cycles import Turn
 from .counter import StepCounter
@@ -27,14 +25,16 @@ class RunOrders:
         turn: that of the step in progress, if it is in a cycle of turns.
     """
 
-    def __init__(self, settings: Settings, training: ScriptTraining, counter: StepCounter) -> None:
+    def __init__(
+        self, first_fractions: tuple[float, ...], training: ScriptTraining, counter: StepCounter, *, is_restarted: bool
+    ) -> None:
         self._training = training
         self._counter = counter
-        self._shared: tuple[Assignment, ...] = (Assignment(0, settings.fractions),)
+        self._shared: tuple[Assignment, ...] = (Assignment(0, first_fractions),)
         self._alone = (Assignment.to_one(training.machine, training.machines),)
         self.latest = Resume(steps=1)
         self.turn: Turn | None = None
-        self._is_restarted = settings.briefing.has_begun or os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
+        self._is_restarted = is_restarted
         self._has_orders = False
         self._first_read_ahead = 0  # Before them, when the script may not know the number of its step either.
         self._whole_until = 0

@@ -37,7 +37,7 @@ class Saved(NamedTuple):
 
 
 class Disk:
-    """The base of :class:`stretto.joined.machine.disk.ThisDisk` and of the simulator's disk. It keeps the ``record``."""
+    """The base of :class:`stretto.joined.machine.disk.ThisDisk`. It keeps the ``record``."""
 
     def __init__(self) -> None:
         self.record = Record()
