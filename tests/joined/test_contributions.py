@@ -9,7 +9,7 @@ import pytest
 from stretto.hooks.messages.gradients import Gradients, ScalerState
 from stretto.joined.protocol.events import note_suspects
 from stretto.joined.protocol.run_state import RunState
-from stretto.joined.protocol.sync.contributions import find_work, is_each_once, judge
+from stretto.joined.protocol.sync.contributions import find_denominator, find_work, is_each_once, judge
 
 SCALER = ScalerState(1024.0, 0)
 
@@ -68,3 +68,9 @@ def test_a_micro_batch_that_is_there_twice_is_noticed_although_the_fractions_add
     assert is_each_once({0: offer(0), 1: offer(1)})
     assert not is_each_once({0: offer(0), 1: offer(0)})
     assert not is_each_once({0: offer(0), 1: replace(offer(1), count=3)})
+
+
+@pytest.mark.parametrize(("working", "idle", "denominator"), [(30.0, None, 30.0), (None, 0.0, 0.5)])
+def test_it_does_not_matter_whether_a_machine_without_work_has_counted_tokens(working, idle, denominator):
+    offers = {0: offer(0, tokens=working), 1: offer(tokens=idle)}
+    assert is_each_once(offers) and find_denominator(offers) == denominator

@@ -129,7 +129,9 @@ def _confirms(recomputed: Gradients, suspect: Gradients) -> bool:
 
 def is_each_once(offers: Offers) -> bool:
     """Return whether the machines agree on the micro-batches of the step, and none of those is there twice."""
-    if len({(offer.count, offer.tokens is None) for offer in offers.values()}) > 1:
+    counts = {offer.count for offer in offers.values()}
+    units = {offer.tokens is None for offer in offers.values() if offer.fraction}
+    if len(counts) > 1 or len(units) > 1:
         return False
     coverage: dict[int, float] = {}
     for offer in offers.values():
@@ -192,7 +194,7 @@ def find_coverage(offers: Offers) -> float:
 
 def find_denominator(offers: Offers) -> float:
     """Return what the sum is divided by. If samples are missing, the result is a mean over the others."""
-    tokens = [offer.tokens for offer in offers.values() if offer.tokens is not None]
+    tokens = [offer.tokens for offer in offers.values() if offer.fraction and offer.tokens is not None]
     return (math.fsum(tokens) if tokens else add_fractions(offers)) or 1.0
 
 
