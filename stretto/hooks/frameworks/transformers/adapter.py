@@ -103,6 +103,7 @@ class _Training:
         self._trainer = trainer
         self._checkpoint: str | None = None
         self._has_recipe = False
+        self._has_drawn = False
         self._earlier_steps = context.controller.counter.global_step
         self._step = TrainerStep(context, trainer, self._state)
         self._work: SharedMicroBatches | SharedPrompts | None = None
@@ -183,6 +184,9 @@ class _Training:
 
     def _load_batches(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if self._work is not None and self._controller.division.is_in_lockstep:
+            if not self._has_drawn:  # Which batches are this machine's depends on the step, also after a checkpoint.
+                self._has_drawn = True
+                self._step.announce()
             return self._work.draw(original, *args, **kwargs)
         loaded = original(*args, **kwargs)
         if len(loaded[0]):
