@@ -149,6 +149,37 @@ def trainer(epochs=2, batch=2, accumulate=5, steps=-1, resume=None, peeks=False,
     model.save(steps=training.state.global_step, logged=logged, length=length)
 
 
+def resuming_trainer(workers):
+    """Its first start stops the launcher in step 6. Each step has a checkpoint. In the resume, the ``workers`` vary."""
+    import transformers
+
+    class Stop(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            if state.global_step == 6 and not Path("resumed").exists():
+                if MACHINE == "0":
+                    os.kill(int(os.environ["LAUNCHER"]), signal.SIGTERM)
+                time.sleep(600)
+
+    model = Net()
+    arguments = transformers.TrainingArguments(
+        f"out-{MACHINE}",
+        per_device_train_batch_size=4,
+        gradient_accumulation_steps=2,
+        num_train_epochs=2,
+        learning_rate=0.01,
+        adam_epsilon=1e-5,
+        save_steps=1,
+        dataloader_num_workers=workers[int(MACHINE)] if workers and Path("resumed").exists() else 0,
+        report_to=[],
+        disable_tqdm=True,
+        use_cpu=True,
+    )
+    data = [{"index": index} for index in range(SAMPLES)]
+    training = transformers.Trainer(model, arguments, train_dataset=data, callbacks=[Stop()])
+    training.train(transformers.trainer_utils.get_last_checkpoint(f"out-{MACHINE}"))
+    model.save(steps=training.state.global_step)
+
+
 def accelerate(epochs=2, batch=2, accumulate=4, steps=None, counts_itself=False, penalty=0, **fate):
     from accelerate import Accelerator
 

@@ -370,6 +370,12 @@ def _find_ready(state: RunState, statuses: Sequence[Status], plan: Plan, active:
     near = {one.machine for one in plan.participants if one.global_step >= earliest}
     if active:
         near -= {one.machine for one in plan.participants if _has_loaded_own_work(state, one, global_step)}
+    else:
+        # New scripts hold whole batches of the next steps. One that would slice some of them joins in a later round.
+        new = (one for one in plan.participants if one.machine in near and one.report.is_first)
+        whole_until = {one.machine: one.global_step + one.report.data.read_ahead for one in new}
+        if (last := max(whole_until.values(), default=0)) > global_step:
+            near = {machine for machine, step in whole_until.items() if step == last}
     return [one for one in plan.participants if one.machine in active | near]
 
 
