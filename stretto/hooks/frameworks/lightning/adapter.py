@@ -15,6 +15,7 @@ import torch
 from ...intercept.patch import assigned, replace, replaced
 from ...shared.reasons import Cause, because
 from ...shared.recipes import Recipe
+from ...shared.shortcuts import SKIPPING
 from ..context import AdapterContext, MicroBatchQueue
 from ..signatures import has
 from .batches import LightningBatches
@@ -280,16 +281,20 @@ class _Fitting:
         return not self._controller.orders.may_save and trainer.global_step != trainer.max_steps and not is_last_epoch
 
     def _should_validate(self, original: Callable[..., bool], /, *args: Any, **kwargs: Any) -> bool:
-        """A scheduler that waits for a plateau fails without its metric."""
+        """A scheduler that waits for a plateau fails without its metric, and so may a hook of the script."""
         is_due = self._control.should_validate(is_due=original(*args, **kwargs))
         trainer = self._trainer
-        if not (is_due and self._is_quiet()):
-            return is_due
+        if not is_due:
+            return False
+        if not self._is_quiet():
+            self._context.data.shortcuts.end(SKIPPING)
+            return True
         if trainer.fit_loop.epoch_loop.restarting:  # (Lightning would otherwise train a batch in its place)
             return True
         if any(getattr(callback, "monitor", None) for callback in trainer.callbacks):
             self._context.note_skipped_evaluation()
-        if any(config.reduce_on_plateau for config in trainer.lr_scheduler_configs):
+        has_plateau = any(config.reduce_on_plateau for config in trainer.lr_scheduler_configs)
+        if has_plateau or not self._context.data.shortcuts.begin(SKIPPING):
             return True
         if self._context.data.streams.keeps_orders:  # (the next order follows from what these iterators draw)
             validation = trainer.fit_loop.epoch_loop.val_loop
