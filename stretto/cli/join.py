@@ -284,11 +284,17 @@ def join(invitation: str | None, **given: Any) -> None:
     given["resume"] |= given["resume_from"] is not None
     if not any(given[name] for name in _OPTIONS_OF_WAY) and invitations.VARIABLE in os.environ:
         given["invitation"] = os.environ[invitations.VARIABLE]
+    resumes_one_copy = given["local"] == 1 and given["resume"] and given["resume_from"] is None
     if _means_this_machine(given):
         given |= {"machines": 1, "local": None}
     way = _find_way(given)
     launch = _make_launch(click.get_current_context().meta["command"], given)
     _check_command(launch.command, runs_here=way != "hosts")
+    if resumes_one_copy and local_runs.has_unfinished(launch):
+        raise UsageError(
+            "--local 1 cannot continue the run that several copies of this command have saved; give --local 2 or more. "
+            "To continue a run of this machine alone, leave --local out"
+        )
     run = {"hosts": _run_on_hosts, "local": _imitate}.get(way, _run_invited)
     sys.exit(run(launch, given))
 

@@ -37,8 +37,7 @@ def saving(launch: Launch, *, resumes: bool) -> Iterator[Launch]:
     Raises:
         UsageError: there is no run to resume.
     """
-    key = hashlib.sha256(ascii((os.getcwd(), launch.command)).encode()).hexdigest()[:16]
-    folder = state_folder() / "local" / key
+    folder = _folder_of(launch)
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     with lock_file(folder / _LOCK) as lock:
         if lock is None and resumes:
@@ -60,6 +59,11 @@ def saving(launch: Launch, *, resumes: bool) -> Iterator[Launch]:
                 shutil.rmtree(folder, ignore_errors=True)
 
 
+def has_unfinished(launch: Launch) -> bool:
+    """Return whether several copies have saved a run of this command in this folder."""
+    return _has_states(_folder_of(launch))
+
+
 def forget(launch: Launch) -> None:
     """Call it when the run has finished."""
     if launch.saved_in:
@@ -70,6 +74,10 @@ def find_saved_state(launch: Launch) -> Path | None:
     """Return the latest one of any copy."""
     files = Path(launch.saved_in).glob("[0-9]*") if launch.saved_in else ()
     return max(files, key=os.path.getmtime, default=None)
+
+
+def _folder_of(launch: Launch) -> Path:
+    return state_folder() / "local" / hashlib.sha256(ascii((os.getcwd(), launch.command)).encode()).hexdigest()[:16]
 
 
 def _has_states(folder: Path) -> bool:

@@ -108,6 +108,7 @@ def test_dropout_that_differs_by_machine_passes_a_later_comparison(run):
 def test_a_local_run_resumes_after_its_last_step_and_may_change_its_division(run, options):
     assert run("waits_for_stop", "--divide=steps").code == 128 + signal.SIGTERM
     Path("resumed").touch()
+    assert "give --local 2 or more" in run("waits_for_stop", "--resume", machines=1).said
     ended = run("waits_for_stop", "--resume", *options)
     assert int(re.search(r"continues from its saved state, after step (\d+)", ended.said)[1]) >= 19
     assert ended.code == 0 and ended.has_one_model() and ("take turns" in ended.said) == bool(options)
