@@ -150,7 +150,7 @@ def trainer(epochs=2, batch=2, accumulate=5, steps=-1, resume=None, peeks=False,
 
 
 def resuming_trainer(workers):
-    """Its first start stops the launcher in step 6. Each step has a checkpoint. In the resume, the ``workers`` vary."""
+    """Its first start stops the launcher in step 6. Each step has a checkpoint. The ``workers`` are by machine."""
     import transformers
 
     class Stop(transformers.TrainerCallback):
@@ -169,7 +169,7 @@ def resuming_trainer(workers):
         learning_rate=0.01,
         adam_epsilon=1e-5,
         save_steps=1,
-        dataloader_num_workers=workers[int(MACHINE)] if workers and Path("resumed").exists() else 0,
+        dataloader_num_workers=workers[int(MACHINE)] if workers else 0,
         report_to=[],
         disable_tqdm=True,
         use_cpu=True,

@@ -329,6 +329,7 @@ class Resume(Message):
         data: how far the run has trained this machine's share.
         shortfall: what stays untrained of the script's present epoch.
         assignments: the machines' fractions of the shared steps, the earliest first.
+        whole_until: up to this step, slice no batch.
         fast_forward_until: up to this step, fast-forward without training, since the run has made those steps.
         is_active: whether the script has the weights of that step, and so evaluates and saves after it.
         calls_before_admission: how many optimizer calls of that step those weights include.
@@ -349,6 +350,7 @@ class Resume(Message):
     data: DataOrder | None = None
     shortfall: Shortfall | None = None
     assignments: tuple[Assignment, ...] = ()
+    whole_until: int = 0
     fast_forward_until: int = 0
     is_active: bool = True
     calls_before_admission: int = 0

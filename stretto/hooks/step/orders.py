@@ -49,6 +49,7 @@ class RunOrders:
             self._number_first_batches(orders.global_step)
         self._has_orders = True
         self.latest = orders
+        self._whole_until = max(self._whole_until, orders.whole_until)
         self._cut_by = {step: fractions for step, fractions in self._cut_by.items() if step > orders.global_step}
         self._shared = orders.assignments or self._shared
         self._training.set_alone(orders.is_alone, is_undivided=orders.is_undivided)
@@ -130,7 +131,10 @@ class RunOrders:
     def has_outdated_slices(self) -> bool:
         """Whether the step in progress was assigned anew after a loader had cut its batches."""
         step = self._counter.current_step
-        return step in self._cut_by and self._cut_by[step] != self._find_fractions(step)
+        if step not in self._cut_by:
+            return False
+        is_mixed = step <= self._whole_until and self._training.recipe.micro_batches > 1
+        return is_mixed or self._cut_by[step] != self._find_fractions(step)
 
     def _find_fractions(self, step: int) -> tuple[float, ...]:
         return () if self.fast_forwards(step) else assignment_at(self._assignments, step).fractions

@@ -20,6 +20,7 @@ class Sharing(Struct, frozen=True, kw_only=True):
         first: the step after which the run has begun.
         last_full_sync: the step of the latest round after which a script could evaluate or save.
         calls_before_admission: in the step of the latest admission, the number of optimizer calls before it.
+        whole_until: up to this step no batch is sliced, because a new script has read whole ones ahead.
         settled: for each machine, the step up to which its fraction is in the shared weights, or counted as missed.
         missed: how many steps' worth of samples the weights lack.
         samples: their number in a step on average; 0 if that is not known.
@@ -40,6 +41,7 @@ class Sharing(Struct, frozen=True, kw_only=True):
     first: int = 0
     last_full_sync: int = 0
     calls_before_admission: int = 0
+    whole_until: int = 0
     settled: dict[int, int] = {}
     missed: float = 0.0
     samples: float = 0.0

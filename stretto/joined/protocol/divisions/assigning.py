@@ -42,14 +42,27 @@ class Assigner:
             wanted = Assignment.of_turns(newest.start, self._deal_turns(speeds))
         else:
             wanted = Assignment(newest.start, self._balance(speeds), self.state.use.needs_timing)
-        if wanted == newest:
+        if wanted == newest and self.active:
             return sharing
         earliest = reached + 1 + self._count_lead(wanted, reached)
         start = assignment_at(sharing.assignments, earliest).round_up(earliest)
+        if wanted == newest and start >= newest.start:  # (new scripts may begin it sooner)
+            return sharing
         earlier = (assignment for assignment in sharing.assignments if assignment.start < start)
         if sharing.turns_since is None or sharing.turns_since >= start:
             sharing = replace(sharing, turns_since=start if wanted.turns else None)
         return replace(sharing, assignments=(*earlier, dataclasses.replace(wanted, start=start)))
+
+    def find_whole_until(self) -> int:
+        """Return the step up to which some of the new scripts have whole batches, and the others would slice; else 0.
+
+        Those of a restart are whole, and so are those that a loader reads before the loss is tested.
+        """
+        are_new = any(one.report.is_first for one in self.ready) and not (self.state.round and self.active)
+        if not are_new or (self.ready[0].report.data.recipe.is_known and not self.state.has_begun):
+            return 0
+        loaded = {one.global_step + _count_read_ahead(one.report) for one in self.ready}
+        return max(loaded) if len(loaded) > 1 else 0
 
     def _balance(self, speeds: Mapping[int, float]) -> tuple[float, ...]:
         config = self.config

@@ -190,6 +190,8 @@ class SharedSteps:
         if admitted:
             calls = max((one.report.optimizer_calls for one in participants if one.machine in active), default=0)
             sharing = replace(sharing, returned=sharing.returned | admitted, calls_before_admission=calls)
+        if whole_until := assigner.find_whole_until():
+            sharing = replace(sharing, whole_until=whole_until)
         if plan.needs_full_sync:
             sharing = replace(sharing, last_full_sync=global_step)
         done = find_done(statuses)
@@ -281,6 +283,7 @@ class SharedSteps:
                 steps,
                 order.global_step,
                 assignments=sharing.assignments,
+                whole_until=sharing.whole_until,
                 fast_forward_until=until,
                 is_active=False,
                 is_alone=machine == use.trainer,
@@ -298,6 +301,7 @@ class SharedSteps:
             turns_since=sharing.turns_since,
             measures_noise=use.decision.needs_noise,
             assignments=sharing.assignments,
+            whole_until=sharing.whole_until,
             fast_forward_until=settled if settled > order.global_step else 0,
             calls_before_admission=sharing.calls_before_admission,
             last_full_sync=sharing.last_full_sync,
@@ -370,12 +374,6 @@ def _find_ready(state: RunState, statuses: Sequence[Status], plan: Plan, active:
     near = {one.machine for one in plan.participants if one.global_step >= earliest}
     if active:
         near -= {one.machine for one in plan.participants if _has_loaded_own_work(state, one, global_step)}
-    else:
-        # New scripts hold whole batches of the next steps. One that would slice some of them joins in a later round.
-        new = (one for one in plan.participants if one.machine in near and one.report.is_first)
-        whole_until = {one.machine: one.global_step + one.report.data.read_ahead for one in new}
-        if (last := max(whole_until.values(), default=0)) > global_step:
-            near = {machine for machine, step in whole_until.items() if step == last}
     return [one for one in plan.participants if one.machine in active | near]
 
 

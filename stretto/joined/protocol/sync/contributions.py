@@ -194,7 +194,8 @@ def find_coverage(offers: Offers) -> float:
 
 def find_denominator(offers: Offers) -> float:
     """Return what the sum is divided by. If samples are missing, the result is a mean over the others."""
-    tokens = [offer.tokens for offer in offers.values() if offer.fraction and offer.tokens is not None]
+    weighted = (offer for offer in offers.values() if offer.fraction or not offer.count)
+    tokens = [offer.tokens for offer in weighted if offer.tokens is not None]
     return (math.fsum(tokens) if tokens else add_fractions(offers)) or 1.0
 
 
