@@ -114,6 +114,7 @@ class _Fitting:
         self._queue: MicroBatchQueue | None = None
         self._batches = LightningBatches(context, trainer)
         self._is_first_batch = True
+        self._skipped_epoch = 0  # The latest one with a validation that was skipped.
         self._computed: tuple[Any, Any] | None = None
         """The latest outputs, with their batch."""
 
@@ -284,18 +285,23 @@ class _Fitting:
         """A scheduler that waits for a plateau fails without its metric, and so may a hook of the script."""
         is_due = self._control.should_validate(is_due=original(*args, **kwargs))
         trainer = self._trainer
-        if not is_due:
-            return False
-        if not self._is_quiet():
+        if trainer.current_epoch > self._skipped_epoch + 1:  # Its hooks have had a whole epoch to miss a metric.
             self._context.data.shortcuts.end(SKIPPING)
-            return True
+        if not (is_due and self._is_quiet()):
+            return is_due
         if trainer.fit_loop.epoch_loop.restarting:  # (Lightning would otherwise train a batch in its place)
             return True
         if any(getattr(callback, "monitor", None) for callback in trainer.callbacks):
             self._context.note_skipped_evaluation()
-        has_plateau = any(config.reduce_on_plateau for config in trainer.lr_scheduler_configs)
-        if has_plateau or not self._context.data.shortcuts.begin(SKIPPING):
+        if any(config.reduce_on_plateau for config in trainer.lr_scheduler_configs):
             return True
+        if not self._context.data.shortcuts.begin(SKIPPING):
+            self._context.say_once(
+                "the validations of finished steps now run, but with other weights. Their numbers are wrong, so keep "
+                "a best value in an attribute of the module or a callback, which is restored"
+            )
+            return True
+        self._skipped_epoch = trainer.current_epoch
         if self._context.data.streams.keeps_orders:  # (the next order follows from what these iterators draw)
             validation = trainer.fit_loop.epoch_loop.val_loop
             validation.setup_data()
