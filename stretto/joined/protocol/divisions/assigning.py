@@ -54,15 +54,18 @@ class Assigner:
         return replace(sharing, assignments=(*earlier, dataclasses.replace(wanted, start=start)))
 
     def find_whole_until(self) -> int:
-        """Return the step up to which some of the new scripts have whole batches, and the others would slice; else 0.
+        """Return the step up to which all batches must stay whole, since a new script has read such ones ahead; or 0.
 
-        Those of a restart are whole, and so are those that a loader reads before the loss is tested.
+        Those of a restart are whole, and so are those that a loader reads before the loss is tested. An all-reduce can
+        leave slices out in favor of a whole batch only if its step has no other micro-batch.
         """
-        are_new = any(one.report.is_first for one in self.ready) and not (self.state.round and self.active)
-        if not are_new or (self.ready[0].report.data.recipe.is_known and not self.state.has_begun):
+        new = [one for one in self.participants if one.report.is_first]
+        if not new or (self.state.round and self.active):
             return 0
-        loaded = {one.global_step + _count_read_ahead(one.report) for one in self.ready}
-        return max(loaded) if len(loaded) > 1 else 0
+        recipe = new[0].report.data.recipe
+        if recipe.micro_batches == 1 or (recipe.is_known and not self.state.has_begun):
+            return 0
+        return max(one.global_step + _count_read_ahead(one.report) for one in new)
 
     def _balance(self, speeds: Mapping[int, float]) -> tuple[float, ...]:
         config = self.config

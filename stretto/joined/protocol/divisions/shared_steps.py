@@ -190,8 +190,7 @@ class SharedSteps:
         if admitted:
             calls = max((one.report.optimizer_calls for one in participants if one.machine in active), default=0)
             sharing = replace(sharing, returned=sharing.returned | admitted, calls_before_admission=calls)
-        if whole_until := assigner.find_whole_until():
-            sharing = replace(sharing, whole_until=whole_until)
+        sharing = replace(sharing, whole_until=max(sharing.whole_until, assigner.find_whole_until()))
         if plan.needs_full_sync:
             sharing = replace(sharing, last_full_sync=global_step)
         done = find_done(statuses)
