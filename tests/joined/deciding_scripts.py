@@ -123,7 +123,7 @@ class Fate:
         if MACHINE == "alone":
             return
         other_step = self._read(1 - int(MACHINE))
-        if other_step != self._other_step:
+        if T.twist == "epochs" and other_step != self._other_step:  # (it is back, but its count never catches up)
             self._ahead = 0
         self._other_step = other_step
         lead = step - other_step
@@ -136,7 +136,7 @@ class Fate:
             Path(f"died-{deaths}").touch()
             os._exit(1)
         self._ahead = self._ahead + 1 if lead > 2 and deaths else 0
-        if self._ahead:  # (the pauses grow while the other script stands still, as it may on a busy machine)
+        if self._ahead:  # (the pauses grow, so that the other script comes back in time on a busy machine too)
             time.sleep(min(2.0, 0.05 * 1.04**self._ahead))
 
 
