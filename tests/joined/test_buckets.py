@@ -1,5 +1,6 @@
 """Backups through s3fs, in buckets that refuse requests, keep versions, and keep the uploads of lost leaders."""
 
+import fnmatch
 import os
 import re
 import shutil
@@ -208,7 +209,8 @@ def test_a_run_deletes_its_old_backups_or_says_that_it_cannot(tmp_path, may_dele
                 start("a", "--machines=2", "--strategy=allreduce", f"--backup={URL}")
                 wait_until(lambda: "stretto://" in log.read_text(), PATIENCE)
                 start("b", re.findall(r"stretto://\S+", log.read_text())[0])
-                wait_until(lambda: client.glob("bucket/runs/*/[3-9]-*.json"), PATIENCE)
+                # glob() would raise if the run deletes its probe between two requests.
+                wait_until(lambda: fnmatch.filter(client.find("bucket"), "bucket/runs/*/[3-9]-*.json"), PATIENCE)
                 (tmp_path / "hurry").touch()
                 assert [process.wait(PATIENCE) for process in started] == [0, 0], log.read_text()
             finally:
