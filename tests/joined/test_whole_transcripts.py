@@ -139,7 +139,9 @@ def test_a_script_that_asks_is_told_why_nobody_answers(session, monkeypatch):
     assert session.text.count("nobody can answer") == session.text.count("EOFError") == 1
 
 
-def test_spares(session):
+def test_spares(session, monkeypatch):
+    """The advice follows the measured times, which a busy machine changes. ``test_policy.py`` checks the gain."""
+    monkeypatch.setattr("stretto.joined.protocol.policy.choice._find_gain_of_fastest", lambda *_: 1.8)
     session.type("stretto join --local 2 -- python train.py --contrastive")
     session.check("spares")
 
