@@ -134,10 +134,12 @@ def test_a_checkpoint_moves_from_one_machine_to_several_and_back(share):
 
 @pytest.mark.parametrize(("workers", "machines"), [((2, 0, 1), 3), ((2, 2, 2), 2)], ids=str)
 def test_loaders_that_read_ahead_resume_with_each_sample_once(share, workers, machines):
-    stopped = share("resuming_trainer", ALL_REDUCE, machines=3, workers=workers)
+    """Fixed shares keep the clock from making one machine a spare."""
+    stopped = share("resuming_trainer", ALL_REDUCE, "--share=1,1,1", machines=3, workers=workers)
     assert stopped.code == 128 + signal.SIGTERM and "will not be" not in stopped.said
     Path("resumed").touch()
-    ended = share("resuming_trainer", "--resume", ALL_REDUCE, machines=machines, workers=workers)
+    shares = "--share=" + ",".join("1" * machines)
+    ended = share("resuming_trainer", "--resume", ALL_REDUCE, shares, machines=machines, workers=workers)
     assert ended.code == 0 and "from its saved state" in ended.said and SAME_MODEL in ended.said
     assert_same_training(ended.saved(0), alone("resuming_trainer", workers=()))
 
