@@ -1,5 +1,6 @@
 """A plain loop sees batches of its own size, and its slices are cut only if their gradients add up."""
 
+from itertools import islice
 from types import SimpleNamespace
 
 import pytest
@@ -24,7 +25,7 @@ from support.sliced_losses import (
     tag,
 )
 from torch import nn
-from torch.utils.data import default_collate
+from torch.utils.data import DataLoader, default_collate
 
 UNFILLED = {
     "tokens counted in Python": "tokens cannot be found",
@@ -173,6 +174,30 @@ def with_kept_activation():
     return with_model(lambda x: kept.append(x) or x.tanh(), lambda m, b: classify(m, b) + kept.pop().square().mean())
 
 
+class DrawingAhead(Script):
+    """Draws its next batch before the forward pass, the backward pass or the step."""
+
+    def __init__(self, before):
+        super().__init__(classify)
+        self.before = before
+
+    def losses(self, on_step):
+        batches = iter(DataLoader(self.samples, **self.loader))
+        queue = [next(batches)]
+
+        def reach(place):
+            if place == self.before:
+                queue.extend(islice(batches, 1))
+
+        for step, batch in enumerate(queue, 1):
+            reach("forward")
+            loss = classify(self.model, SimpleNamespace(**batch))
+            reach("backward")
+            yield loss
+            reach("step")
+            on_step(step)
+
+
 WHOLE = {
     "a hook that always clips": (lambda: Script(classify, lambda: make_clipped(0.01)), "do not add up"),
     "a count in the batch": (
@@ -199,6 +224,12 @@ WHOLE = {
 def test_these_loops_get_no_slice_and_so_keep_their_model(name):
     make, reason = WHOLE[name]
     assert_whole(make(), reason)
+
+
+@pytest.mark.parametrize("before", ["forward", "backward", "step"])
+def test_a_loop_that_draws_its_next_batch_inside_a_step_gets_no_slice(before):
+    machine = Machine(DrawingAhead(before), 0, fills=True)
+    assert "draws batches ahead" in machine.recipe.loss_obstacle and set(machine.slices) == {None}
 
 
 def test_slices_on_request_that_fail_the_comparison_get_no_claim():

@@ -225,6 +225,7 @@ class LossCheck:
         if self._is_paused:
             return
         self._short.on_step()
+        self._loop.test.on_step()
         is_whole = self._controller.training.is_alone or self._controller.orders.has_whole_steps
         if is_whole and self._controller.syncs.has_synced:
             self._schedule.request()  # The test is due when slices begin.

@@ -101,6 +101,10 @@ class LoopTest:
             self._closed.close()
         self._recording = self._batch = None
 
+    def on_step(self) -> None:
+        if self._search is not None:
+            self._search.on_step(has_all_passes=self._data.controller.work.plan is None)
+
     def end(self, findings: Findings) -> None:
         self.end_batch()
         if self._search is not None:

@@ -26,6 +26,7 @@ from .rules import Operation
 from .trace import Trace, is_dense
 
 _MOST_GUARDS: Final = 4
+_DRAWS_AHEAD: Final = "its loop draws batches ahead, or from several loaders"
 _Place = Literal["batch", "arguments", "outputs"]
 
 
@@ -61,6 +62,7 @@ class RowSearch:
         self._numbers: list[_Number] = []
         self._has_checked = False  # Since the last read.
         self._is_in_forward = False
+        self._computed: int | None = None  # The latest batch that a model has got in this step.
         self._may_guess = False
         self.obstacle = ""
 
@@ -84,6 +86,8 @@ class RowSearch:
     def on_backward(self, loss: object) -> None:
         """Keep what has led here. A guard is a read that each batch has, unlike the print of every hundredth loss."""
         self._is_in_forward = False
+        if isinstance(loss, Tensor) and self._trace.has_samples(loss):
+            self._check_latest_batch()
         self._layout.draws |= self._draws
         # Of the numbers, only one is compared: the loss, or else the last one with a gradient.
         of_loss = [one for one in self._numbers if isinstance(loss, Tensor) and one.storage is loss.untyped_storage()]
@@ -95,6 +99,17 @@ class RowSearch:
         common = [(key, value) for key, value in latest.items() if all(key in one for one in self._guards.values())]
         self._layout.guards = dict(common[:_MOST_GUARDS])
 
+    def on_step(self, *, has_all_passes: bool) -> None:
+        """``has_all_passes``: whether no other machine has computed a micro-batch in this one's place."""
+        if has_all_passes:
+            self._check_latest_batch()
+        self._computed = None
+
+    def _check_latest_batch(self) -> None:
+        """A batch that is drawn between a forward pass and its update would be cut and filled for the wrong step."""
+        if self._computed not in (None, self._batches):
+            self._refuse(_DRAWS_AHEAD)
+
     # The calls of a model
 
     def on_module(self, proceed: Function, module: nn.Module, args: Any, kwargs: Any) -> Any:
@@ -103,6 +118,7 @@ class RowSearch:
             is_of_step = self._is_in_forward or (torch.is_grad_enabled() and module.training)
             if is_of_step and inputs:
                 self._check_call(inputs)
+                self._computed = self._batches
             self._may_guess = bool(inputs)  # (not in an evaluation)
             arguments: Layout = {
                 0: {place: self._find_layout(x, "arguments") for place, x in enumerate(args)},
@@ -121,7 +137,7 @@ class RowSearch:
 
     def _check_call(self, inputs: list[Tensor]) -> None:
         if any(x.untyped_storage() not in self._latest for x in inputs):
-            self._refuse("its loop draws batches ahead, or from several loaders")
+            self._refuse(_DRAWS_AHEAD)
         if has_saving_hooks() or is_in_custom_function():
             self._refuse("it checkpoints activations outside its model")
 
