@@ -8,10 +8,12 @@ import torch
 from stretto.errors import UsageError
 from stretto.hooks.messages.data import DataState, Reading
 from stretto.hooks.settings import Options
+from stretto.hooks.shared.recipes import Recipe
 from stretto.joined.launch import Launch
 from stretto.joined.machine import speeds
 from stretto.joined.machine.host import ThisHost
 from stretto.joined.protocol import frozen, start
+from stretto.joined.protocol.divisions.assigning import Assigner
 from stretto.joined.protocol.divisions.paces import set_paces
 from stretto.joined.protocol.plan import plan_round
 from stretto.joined.protocol.replicas import ReplicaProgress
@@ -134,3 +136,28 @@ def test_a_small_share_and_fewer_steps_lower_the_weight_only_once():
     state = RunState(round=5, replicas={0: ReplicaProgress(round=5), 1: ReplicaProgress(round=5, speed=0.25)})
     both = [Participant(0, 16, Report(steps=16)), Participant(1, 4, Report(steps=4))]
     assert plan_round(state, config(4, 1), both, {}).weights == {0: 4, 1: 1}
+
+
+ACCUMULATING = Recipe(micro_batches=2, is_known=True)
+
+
+@pytest.mark.parametrize(
+    ("recipe", "state", "active", "scripts", "expected"),
+    [
+        (ACCUMULATING, RunState(), {0, 1}, [(1, 0, True), (1, 2, True)], 0),
+        (Recipe(micro_batches=2), RunState(), {0, 1}, [(1, 0, True), (1, 2, True)], 4),
+        (Recipe(), RunState(), {0, 1}, [(1, 1, True), (1, 3, True)], 5),
+        (ACCUMULATING, RunState(round=3), set(), [(7, 2, True), (7, 2, True)], 10),
+        (ACCUMULATING, RunState(round=3), set(), [(7, 0, True), (5, 4, True)], 10),
+        (ACCUMULATING, RunState(round=3), set(), [(7, 0, True), (7, 4, False)], 7),
+        (ACCUMULATING, RunState(round=3), {0}, [(7, 2, False), (7, 2, True)], 0),
+        (Recipe(is_known=True), RunState(round=3), set(), [(7, 0, True), (7, 2, True)], 0),
+    ],
+)
+def test_batches_stay_whole_as_far_as_a_new_script_has_read(recipe, state, active, scripts, expected):
+    """Each script has its step, the steps that it has read ahead, and whether it is new. Only the first is ready."""
+    found = [
+        Participant(machine, step, Report(steps=1, is_first=is_new, data=DataState(recipe=recipe, read_ahead=ahead)))
+        for machine, (step, ahead, is_new) in enumerate(scripts)
+    ]
+    assert Assigner(config(1, 1), state, found, found[:1], active, is_synchronous=True).find_whole_until() == expected
