@@ -32,6 +32,7 @@ class Net(nn.Module):
         self.unused, self.rare = nn.Parameter(torch.ones(1)), nn.Parameter(torch.ones(1))
         self.dies_at, self.returns, self.batches = dies_at, returns, []
         self.losses = []
+        self.pause = 0.05
         self.is_back = MACHINE == "1" and Path("died").exists()
         if self.is_back and not returns:
             sys.exit(1)
@@ -54,7 +55,8 @@ class Net(nn.Module):
         if self.is_back and len(self.batches) > 8:
             Path("back").touch()
         if self.returns and not self.is_back and Path("died").exists() and not Path("back").exists():
-            time.sleep(0.05)
+            time.sleep(self.pause)
+            self.pause = min(2.0, 1.04 * self.pause)  # A busy machine needs longer to start a script.
 
     def save(self, **values):
         torch.save(
@@ -180,11 +182,11 @@ def resuming_trainer(workers):
     model.save(steps=training.state.global_step)
 
 
-def accelerate(epochs=2, batch=2, accumulate=4, steps=None, counts_itself=False, penalty=0, **fate):
+def accelerate(epochs=2, batch=2, accumulate=4, steps=None, counts_itself=False, penalty=0, workers=(), **fate):
     from accelerate import Accelerator
 
     accelerator, model = Accelerator(gradient_accumulation_steps=accumulate, cpu=True), Net(**fate)
-    loader = DataLoader(range(SAMPLES), batch, shuffle=True)
+    loader = DataLoader(range(SAMPLES), batch, shuffle=True, num_workers=workers[int(MACHINE)] if workers else 0)
     model, loader, optimizer, schedule = accelerator.prepare(model, loader, *make_optimizer(model, len(loader)))
     made = 0
     for _ in range(epochs):

@@ -66,7 +66,7 @@ def assert_same_training(joined, expected):
     ids=str,
 )
 def test_the_all_reduce_trains_the_model_of_one_machine(share, loop, arguments):
-    expected, ended = alone(loop, **arguments), share(loop, ALL_REDUCE, machines=3, **arguments)
+    expected, ended = alone(loop, **arguments), share(loop, ALL_REDUCE, "--share=1,1,1", machines=3, **arguments)
     assert ended.code == 0 and ended.has_one_model(3) and "will not be" not in ended.said
     assert ("keeps a table" if loop == "gan" else SAME_MODEL) in ended.said  # (its loop looks its samples up)
     assert_same_training(joined := ended.saved(0), expected)
@@ -81,7 +81,7 @@ def test_the_all_reduce_trains_the_model_of_one_machine(share, loop, arguments):
 @pytest.mark.parametrize(("returns", "plateau"), [(True, False), (True, True), (False, False)])
 def test_under_trainer_a_failure_changes_nothing(share, returns, plateau):
     arguments = {"epochs": 6, "dies_at": 30, "returns": returns, "plateau": plateau}
-    expected, ended = alone("trainer", **arguments), share("trainer", ALL_REDUCE, **arguments)
+    expected, ended = alone("trainer", **arguments), share("trainer", ALL_REDUCE, "--share=1,1", **arguments)
     assert ended.code == 0 and SAME_MODEL in ended.said and "missed no sample" in ended.said
     for machine in range(1 + returns):
         assert_same_training(ended.saved(machine), expected)
@@ -98,7 +98,7 @@ def test_under_trainer_a_failure_changes_nothing(share, returns, plateau):
     ids=str,
 )
 def test_a_restarted_script_catches_up_and_ends_with_the_final_model(share, loop, options):
-    expected, ended = alone(loop, epochs=12), share(loop, *options, epochs=12, dies_at=45)
+    expected, ended = alone(loop, epochs=12), share(loop, *options, "--share=1,1", epochs=12, dies_at=45)
     assert ended.code == 0 and "machine 1 has caught up" in ended.said and ended.has_one_model()
     assert ended.saved(1)["steps"] == expected["steps"] and "same place" not in ended.said
     if SAME_MODEL in ended.said:  # The survivor has computed the lost part of the step.
@@ -108,7 +108,7 @@ def test_a_restarted_script_catches_up_and_ends_with_the_final_model(share, loop
 
 
 def test_with_local_steps_each_batch_is_computed_once_and_checkpoints_have_the_shared_weights(share):
-    expected, ended = alone("trainer", steps=27), share("trainer", *LOCAL, steps=27)
+    expected, ended = alone("trainer", steps=27), share("trainer", *LOCAL, "--share=1,1", steps=27)
     assert "since Trainer accumulates 5 micro-batches" in ended.said and "local steps" in ended.said
     first, second = ended.saved(0), ended.saved(1)
     assert sorted(first["batches"] + second["batches"]) == sorted(expected["batches"])
@@ -186,9 +186,14 @@ def test_the_default_keeps_all_steps_of_a_script_that_cannot_share_them(share, l
     assert f"after {steps} steps on each" in ended.said and ended.has_one_model()
 
 
-def test_an_accelerate_loop_that_counts_its_own_batches_keeps_its_training(share):
-    expected = alone("accelerate", counts_itself=True)
-    assert_same_training(share("accelerate", counts_itself=True).saved(0), expected)
+@pytest.mark.parametrize(("accumulate", "workers"), [(4, (0, 0)), (2, (0, 1, 2))], ids=["micro-batches", "slices"])
+def test_an_accelerate_loop_that_counts_its_own_batches_keeps_its_training(share, accumulate, workers):
+    """Of 38 batches, two are left for the next epoch's first step. Unequal workers begin their slices inside a step."""
+    arguments = {"counts_itself": True, "batch": 4, "accumulate": accumulate}
+    expected = alone("accelerate", **arguments)
+    ended = share("accelerate", machines=len(workers), workers=workers, **arguments)
+    assert SAME_MODEL in ended.said
+    assert_same_training(ended.saved(0), expected)
 
 
 @pytest.mark.proof
