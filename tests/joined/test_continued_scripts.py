@@ -386,6 +386,7 @@ def test_a_replay_validates_if_a_hook_of_lightning_fails_without_the_metric(jobs
     training = jobs(source=source, loop="lightning")
     training.finish(Stop(0.7))
     assert is_as_alone(training) and "without skipped steps" in training.said
+    assert "Their numbers are wrong" in training.said
 
 
 def test_lightning_can_pickle_its_trainer_into_a_checkpoint(jobs):

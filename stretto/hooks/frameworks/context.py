@@ -165,7 +165,8 @@ class AdapterContext:
                 self.rank.publish_false_past()
             self._say_of_this_script(
                 "this script has fast-forwarded through a training that the run had finished. It has its metrics, but "
-                "not its last weights. A model that the script saves now is wrong, unless it loads a checkpoint first"
+                "may lack its last weights. A model that the script saves now may be wrong, unless it loads a "
+                "checkpoint first"
             )
 
     def check_best(self, path: str | None) -> None:

@@ -285,7 +285,8 @@ class _Fitting:
         """A scheduler that waits for a plateau fails without its metric, and so may a hook of the script."""
         is_due = self._control.should_validate(is_due=original(*args, **kwargs))
         trainer = self._trainer
-        if trainer.current_epoch > self._skipped_epoch + 1:  # Its hooks have had a whole epoch to miss a metric.
+        next_validation = self._skipped_epoch + (trainer.check_val_every_n_epoch or 1)
+        if trainer.current_epoch > next_validation:  # Its hooks have had that whole epoch to miss a metric.
             self._context.data.shortcuts.end(SKIPPING)
         if not (is_due and self._is_quiet()):
             return is_due
@@ -293,11 +294,10 @@ class _Fitting:
             return True
         if any(getattr(callback, "monitor", None) for callback in trainer.callbacks):
             self._context.note_skipped_evaluation()
-        if any(config.reduce_on_plateau for config in trainer.lr_scheduler_configs):
-            return True
-        if not self._context.data.shortcuts.begin(SKIPPING):
+        has_plateau = any(config.reduce_on_plateau for config in trainer.lr_scheduler_configs)
+        if has_plateau or not self._context.data.shortcuts.begin(SKIPPING):
             self._context.say_once(
-                "the validations of finished steps now run, but with other weights. Their numbers are wrong, so keep "
+                "the validations of finished steps run again, but with other weights. Their numbers are wrong, so keep "
                 "a best value in an attribute of the module or a callback, which is restored"
             )
             return True
