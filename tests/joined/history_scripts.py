@@ -36,6 +36,7 @@ class Net(nn.Module):
         self.y = self.x @ torch.randn(16, 4) / 4 + 0.7 * torch.randn(280, 4)
         self.body = nn.Sequential(nn.Linear(16, 64), nn.GELU(), nn.Linear(64, 4))
         self.ends_at = ends_at
+        self.pause = 0.04
         self.bias, self.dies_at, self.full_at, self.steps = bias, dies_at, full_at, []
 
     def forward(self, index):
@@ -55,7 +56,8 @@ class Net(nn.Module):
         if self.step() - 2 in self.steps:
             Path(f"away-{MACHINE}").unlink(missing_ok=True)
         if any(Path().glob("away-*")):
-            time.sleep(0.04)
+            time.sleep(self.pause)
+            self.pause = min(0.5, 1.01 * self.pause)  # A busy machine needs longer to start a script.
         elif self.dies_at and self.step() >= self.dies_at and MACHINE != "alone" and once(f"died-{MACHINE}"):
             Path(f"away-{MACHINE}").touch()
             os._exit(1)

@@ -23,6 +23,7 @@ def train(machine):
     weights = [torch.nn.Parameter(torch.zeros(SAMPLES)) for _ in range(EPOCHS)]
     optimizer, loader = torch.optim.SGD(weights, 1.0), DataLoader(range(SAMPLES), 4, shuffle=True)
     is_restarted = Path(f"killed-{machine}").exists()
+    pause = 0.05
     for step, (epoch, batch) in enumerate((epoch, batch) for epoch in range(EPOCHS) for batch in loader):
         if not is_restarted and (step == 70 if machine else Path("back-1").exists()):
             Path(f"killed-{machine}").touch()
@@ -30,7 +31,8 @@ def train(machine):
         if is_restarted and step == 16:
             Path(f"back-{machine}").touch()
         if Path(f"killed-{1 - machine}").exists() and not Path(f"back-{1 - machine}").exists():
-            time.sleep(0.05)
+            time.sleep(pause)
+            pause = min(2.0, 1.1 * pause)  # A busy machine needs longer to start a script.
         torch.stack(weights)[epoch, batch].sum().backward()
         optimizer.step()
         optimizer.zero_grad()

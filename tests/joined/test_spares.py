@@ -129,7 +129,7 @@ def train(
             Path("restarted").touch()
         elif awaits_spare and machine == "0" and step > 52 and not Path("admitted").exists():
             wait_for("restarted")
-            time.sleep(0.1)  # (a replay is quicker than that)
+            time.sleep(0.1 * 1.04 ** (step - 52))  # (a busy machine needs longer for the replay)
 
     log = open("open.log", "w") if logs else None  # noqa: SIM115
     torch.manual_seed(0)
