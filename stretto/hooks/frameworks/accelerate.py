@@ -317,10 +317,12 @@ class AccelerateAdapter:
     def _reduce_first(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """The step needs its all-reduce even if the script has skipped the last backward pass.
 
-        A loop that counts as a plain one has its own sums, which would be reduced twice.
+        A plain loop that shares its micro-batches closes its own sums, which would be reduced twice.
         """
         controller = self._controller
-        is_own_loop = controller.training.recipe.framework == _NAME and not controller.training.is_run_by_trainer
+        training = controller.training
+        has_own_sums = training.runs_whole_loop and training.recipe.ranks == 1
+        is_own_loop = self._accelerator is not None and not (training.is_run_by_trainer or has_own_sums)
         if is_own_loop and controller.all_reduce.is_owed and self._accelerator.gradient_state.sync_gradients:
             self._context.rank.gradients.complete()
         return original(*args, **kwargs)

@@ -62,7 +62,8 @@ class RowSearch:
         self._numbers: list[_Number] = []
         self._has_checked = False  # Since the last read.
         self._is_in_forward = False
-        self._computed: int | None = None  # The latest batch that a model has got in this step.
+        self._computed: int | None = None  # The batch of this step's latest forward pass.
+        self._trained: int | None = None  # That of its latest backward pass.
         self._may_guess = False
         self.obstacle = ""
 
@@ -87,7 +88,8 @@ class RowSearch:
         """Keep what has led here. A guard is a read that each batch has, unlike the print of every hundredth loss."""
         self._is_in_forward = False
         if isinstance(loss, Tensor) and self._trace.has_samples(loss):
-            self._check_latest_batch()
+            self._check_latest(self._computed)
+            self._trained = self._batches
         self._layout.draws |= self._draws
         # Of the numbers, only one is compared: the loss, or else the last one with a gradient.
         of_loss = [one for one in self._numbers if isinstance(loss, Tensor) and one.storage is loss.untyped_storage()]
@@ -102,12 +104,12 @@ class RowSearch:
     def on_step(self, *, has_all_passes: bool) -> None:
         """``has_all_passes``: whether no other machine has computed a micro-batch in this one's place."""
         if has_all_passes:
-            self._check_latest_batch()
-        self._computed = None
+            self._check_latest(self._trained)
+        self._computed = self._trained = None
 
-    def _check_latest_batch(self) -> None:
+    def _check_latest(self, batch: int | None) -> None:
         """A batch that is drawn between a forward pass and its update would be cut and filled for the wrong step."""
-        if self._computed not in (None, self._batches):
+        if batch not in (None, self._batches):
             self._refuse(_DRAWS_AHEAD)
 
     # The calls of a model
