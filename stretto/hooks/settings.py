@@ -66,6 +66,7 @@ class Settings(Message):
         has_given_shares: whether ``--share`` has set them.
         fills_shares: whether equal shares get the same number of batches.
         keeps_shuffle: whether shared steps keep the script's shuffle.
+        is_accelerate_plain: whether a loop around Accelerate in a single process is a plain loop.
         division: the run's, if that is fixed.
         fractions: of a shared step, until the run assigns them anew.
         all_reduces: whether shared steps begin by all-reducing their gradients.
@@ -87,6 +88,7 @@ class Settings(Message):
     has_given_shares: bool = False
     fills_shares: bool = False
     keeps_shuffle: bool = True
+    is_accelerate_plain: bool = True
     division: str = ""
     fractions: tuple[float, ...] = ()
     all_reduces: bool = False

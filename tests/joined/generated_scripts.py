@@ -349,6 +349,7 @@ class Fate:
         self.calls = 0
         self.evaluated = 0
         self.is_in_backward = False  # Stretto repeats calls there.
+        self.handlers = []  # They run inside the next backward pass, as that of a signal may.
 
     def on_forward(self, _, __, inputs, outputs):
         if not torch.is_grad_enabled():
@@ -363,7 +364,12 @@ class Fate:
             factor *= {"nan": torch.nan, "garbage": -1e4}.get(T.failure, 1.0)
         if T.twist == "further loss":
             outputs["loss"] += 0.1 * outputs["logits"].square().mean()
-        outputs["loss"].register_hook(lambda gradient: factor * gradient)
+        outputs["loss"].register_hook(lambda gradient: self._on_gradient(factor * gradient))
+
+    def _on_gradient(self, gradient):
+        while self.handlers:
+            self.handlers.pop()()
+        return gradient
 
     def strikes(self):
         self.calls += 1
@@ -490,8 +496,8 @@ def accelerate(model):
             with accelerator.accumulate(model):
                 with torch.autocast("cpu", enabled=T.precision == "bfloat16"):
                     loss = find_loss(model(**batch), batch)
-                if T.twist == "saves in backward" and IS_VICTIM and steps == 4 and accelerator.sync_gradients:
-                    loss.register_hook(lambda _: accelerator.save_model(model, "rescued"))
+                if T.twist == "saves in backward" and IS_VICTIM and steps == 4:
+                    FATE.handlers.append(lambda: accelerator.save_model(model, "rescued"))
                 if not (T.twist == "skips" and steps and batch["input_ids"][0, 0] < 3):
                     FATE.is_in_backward = True
                     accelerator.backward(loss)
@@ -504,6 +510,8 @@ def accelerate(model):
                     optimizer.zero_grad()
                 schedule.step()
             steps += accelerator.sync_gradients
+            if T.twist == "counts batches" and number + 1 == 3 * T.accumulate:
+                break
             if steps == T.last_step:
                 return []
         evaluate_and_save(model)

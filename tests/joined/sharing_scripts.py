@@ -182,15 +182,18 @@ def resuming_trainer(workers):
     model.save(steps=training.state.global_step)
 
 
-def accelerate(epochs=2, batch=2, accumulate=4, steps=None, counts_itself=False, penalty=0, workers=(), **fate):
+def accelerate(
+    epochs=2, batch=2, accumulate=4, steps=None, counts_itself=False, penalty=0, workers=(), skips=0, **fate
+):
     from accelerate import Accelerator
 
     accelerator, model = Accelerator(gradient_accumulation_steps=accumulate, cpu=True), Net(**fate)
     loader = DataLoader(range(SAMPLES), batch, shuffle=True, num_workers=workers[int(MACHINE)] if workers else 0)
     model, loader, optimizer, schedule = accelerator.prepare(model, loader, *make_optimizer(model, len(loader)))
     made = 0
-    for _ in range(epochs):
-        for number, index in enumerate(loader, 1):
+    for epoch in range(epochs):
+        batches = accelerator.skip_first_batches(loader, skips) if skips and not epoch else loader
+        for number, index in enumerate(batches, 1):
             with accelerator.accumulate(model):
                 accelerator.backward(model(index)["loss"])
                 if penalty and made > 3:

@@ -28,13 +28,13 @@ def loaded_by(machine):
         TOKENS | {"twist": "further loss"},
         {"model": "tagger", "masks": True},
         {"loop": "trainer"},
-        {"loop": "accelerate", "workers": 2},
+        {"loop": "accelerate", "workers": 2, "ranks": 2},
         {"loop": "lightning"},
     ],
     ids=str,
 )
 def test_a_machine_loads_only_its_own_micro_batches(compare, changes):
-    both = compare(samples=200, batch=4, **changes)
+    both = compare(samples=200 * changes.get("ranks", 1), batch=4, **changes)
     both.assert_equal()
     assert CLAIM in both.said and max(loaded_by(0), loaded_by(1)) < 0.7
 

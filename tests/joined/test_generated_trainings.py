@@ -187,6 +187,8 @@ def test_the_all_reduce_also_returns_if_a_script_is_lost(compare, failure_at, mo
         {"loop": "plain", "trains_twice": True, "optimizers": 2},
         {"loop": "accelerate", "twist": "skips"},
         {"loop": "accelerate", "twist": "saves in backward"},
+        *({"loop": "accelerate", "twist": twist} for twist in ("clips early", "teacher")),
+        {"loop": "accelerate", "ranks": 2, "samples": 96, "trains_twice": True},
         {"loop": "lightning", "order": "stream", "samples": 44},
         {"loop": "lightning", "twist": "scheduled accumulation"},
     ],
@@ -214,7 +216,9 @@ def test_an_early_sum_counts_unless_the_script_changes_its_gradients_afterward(c
     both = compare(loop=loop, twist=twist)
     both.assert_equal()
     early, late = (both.said.count(f"0| sum, early: {value}") for value in (True, False))
-    first = 4 if loop == "plain" else 2  # (all machines compute the first two steps of such a loop in full)
+    first = (
+        4 if loop in ("plain", "accelerate") else 2
+    )  # (all machines compute the first two steps of such a loop in full)
     assert (early, late) == (2, 12) if twist else early > late == first
 
 
@@ -235,8 +239,16 @@ def test_a_plain_loop_that_would_round_its_sum_many_times_gets_8_bits(compare):
 
 
 @pytest.mark.proof
-def test_optimizers_that_take_turns_by_the_number_of_the_batch_keep_their_turns(compare):
-    compare(loop="accelerate", optimizers=2, twist="turns").assert_equal()
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_optimizers_that_take_turns_by_the_number_of_the_batch_keep_their_turns(compare, ranks):
+    compare(loop="accelerate", optimizers=2, twist="turns", ranks=ranks).assert_equal()
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_an_accelerate_loop_must_not_count_its_batches_only_if_it_has_several_ranks(compare, ranks):
+    both = compare(loop="accelerate", ranks=ranks, samples=96, twist="counts batches" if ranks == 1 else "")
+    both.assert_equal()
+    assert CLAIM in both.said and ("or counts its own batches" in both.said) == (ranks == 2)
 
 
 @pytest.mark.sampled(1)
@@ -270,13 +282,13 @@ def test_a_script_that_returns_with_other_data_is_refused(compare):
     ],
 )
 def test_state_that_changes_with_each_micro_batch_withdraws_the_claim(compare, loop, twist, name):
-    said = compare(loop=loop, twist=twist).said
+    said = compare(loop=loop, twist=twist, ranks=2 if loop == "accelerate" else 1).said
     assert f"{WARNING}: {name} changes" in said and CLAIM not in said
 
 
 @pytest.mark.proof
-def test_clipping_between_micro_batches_withdraws_the_claim(compare):
-    said = compare(loop="accelerate", twist="clips early").said
+def test_with_several_ranks_clipping_between_micro_batches_withdraws_the_claim(compare):
+    said = compare(loop="accelerate", twist="clips early", ranks=2).said
     assert f"{WARNING}: the script clips" in said and CLAIM not in said
 
 

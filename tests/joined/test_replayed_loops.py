@@ -72,8 +72,7 @@ def test_a_loop_that_restarts_decides_as_it_does_alone(restart, seed):
     ended = restart(seed=seed)
     assert_has_past(ended)
     assert_trains_as_alone(ended, train_alone(seed))
-    training = deciding_scripts.draw(seed)
-    assert CLAIM in ended.said or (training.accumulate > 1 and training.loop == "accelerate")
+    assert CLAIM in ended.said
 
 
 @pytest.mark.sampled(1)

@@ -71,8 +71,12 @@ def test_the_all_reduce_trains_the_model_of_one_machine(share, loop, arguments):
     assert ("keeps a table" if loop == "gan" else SAME_MODEL) in ended.said  # (its loop looks its samples up)
     assert_same_training(joined := ended.saved(0), expected)
     # Each worker loads two batches ahead. These stay whole, since the loss has not been tested by then.
-    read_ahead = 2 * 7 * arguments.get("workers", 0)
-    assert len(samples_of(joined)) - read_ahead < 0.45 * (len(samples_of(expected)) - read_ahead)
+    # Accelerate's loader is one batch ahead, so two more steps stay whole, and one more batch of each epoch.
+    read_ahead = 7 * (6 if loop == "accelerate" else 2 * arguments.get("workers", 0))
+    if loop == "accelerate" and "accumulate" not in arguments:  # (its model notes each batch, so none is left out)
+        assert "share the micro-batches" in ended.said and "computes all forward passes" in ended.said
+    else:
+        assert len(samples_of(joined)) - read_ahead < 0.45 * (len(samples_of(expected)) - read_ahead)
     assert joined.get("logged", []) == pytest.approx(expected.get("logged", []), abs=1e-4)
     assert joined.get("cached") == expected.get("cached")
 
@@ -193,6 +197,12 @@ def test_an_accelerate_loop_that_counts_its_own_batches_keeps_its_training(share
     expected = alone("accelerate", **arguments)
     ended = share("accelerate", machines=len(workers), workers=workers, **arguments)
     assert SAME_MODEL in ended.said
+    assert_same_training(ended.saved(0), expected)
+
+
+def test_an_accelerate_loop_that_resumes_with_a_short_last_step_shares_its_micro_batches(share):
+    expected, ended = alone("accelerate", skips=74), share("accelerate", skips=74)
+    assert "share the micro-batches" in ended.said and SAME_MODEL in ended.said
     assert_same_training(ended.saved(0), expected)
 
 

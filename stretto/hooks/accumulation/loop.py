@@ -105,6 +105,8 @@ class AccumulatingLoop:
         if not self._is_in_charge or not self._updates or len(self._updates[-1]) > 1:
             return
         counts = {sums[-1] for sums in self._updates}
+        if len(self._updates) == 1:  # A resume may begin with an epoch's last step, which may be short.
+            counts = {max(*counts, self._controller.training.configured_micro_batches)}
         take_turns = len(counts) > 1 and len(self._rank.optimizers) > 1  # A GAN has two passes, and then one.
         recipe = replace(self._data.recipe, micro_batches=max(counts))
         division = choose_division(self._settings, recipe, is_complete=True)

@@ -21,7 +21,8 @@ from .transformers.adapter import TrainerAdapter
 def install(rank: Rank, data: RankData, settings: Settings, say: Callable[[str], None]) -> None:
     context = AdapterContext(rank, data, settings.options, say)
     when_imported("transformers.trainer", fall_back(TrainerAdapter(context).patch, say))
-    when_imported("accelerate.accelerator", fall_back(AccelerateAdapter(context).patch, say))
+    accelerate = AccelerateAdapter(context, may_be_plain=settings.is_accelerate_plain)
+    when_imported("accelerate.accelerator", fall_back(accelerate.patch, say))
     for package in ("lightning.pytorch", "pytorch_lightning"):
         when_imported(f"{package}.trainer.trainer", fall_back(LightningAdapter(context).patch, say))
     when_imported("optuna.trial", fall_back(OptunaAdapter(context).patch, say))

@@ -1,8 +1,8 @@
 """The adapter of a script's own loop around ``Accelerator.accumulate()``.
 
-The script computes whatever its loader yields, so the loader yields only this machine's micro-batches. That is right
-only for a loop that leaves the counting of batches to Accelerate. So the first step is whole, and shows what the loop
-does.
+A single process is a plain loop, which sees all its batches; only its saves need this adapter. With several ranks, the
+loader yields only this machine's micro-batches. That is right only for a loop that leaves the counting of batches to
+Accelerate. So the first step is whole, and shows what the loop does.
 """
 
 from __future__ import annotations
@@ -55,10 +55,14 @@ _ENDING: Final = ("wait_for_everyone", "unwrap_model", "save")
 
 
 class AccelerateAdapter:
-    """The patches that turn a loop around Accelerate into calls of the controller."""
+    """The patches that turn a loop around Accelerate into calls of the controller.
 
-    def __init__(self, context: AdapterContext) -> None:
+    ``may_be_plain`` is false in a saved run that has shared the micro-batches of a single process here.
+    """
+
+    def __init__(self, context: AdapterContext, *, may_be_plain: bool) -> None:
         self._context = context
+        self._may_be_plain = may_be_plain
         self._controller = context.controller
         self._accelerator: Any = None
         self._events: str | None = ""
@@ -107,11 +111,14 @@ class AccelerateAdapter:
             replace(loader, "__iter__", self._iterate)
         points.STEP_END.set(Feature.FRAMEWORKS, self._on_step)
 
+    def _is_plain(self, accelerator: Any) -> bool:
+        return self._may_be_plain and accelerator.distributed_type == "NO"
+
     def _construct(self, original: Callable[..., None], accelerator: Any, /, *args: Any, **kwargs: Any) -> None:
         original(accelerator, *args, **kwargs)
         batches = accelerator.gradient_accumulation_steps
         is_free = self._events is not None and not self._controller.training.is_run_by_trainer
-        if is_free and batches > 1 and not counts_batches_itself(accelerator):
+        if is_free and batches > 1 and not (self._is_plain(accelerator) or counts_batches_itself(accelerator)):
             self._accelerator = accelerator
             self._context.data.on_recipe(Recipe(framework=_NAME, micro_batches=batches))
         elif self._is_sharing and not self._is_in_loop:
@@ -138,9 +145,12 @@ class AccelerateAdapter:
     def _backward(self, original: Callable[..., Any], accelerator: Any, /, loss: Any, **kwargs: Any) -> Any:
         """If the script writes all gradients between two micro-batches, it clips a sum that no machine will have."""
         is_judged = self._events is not None and not self._controller.training.is_run_by_trainer
+        is_judged &= not self._is_plain(accelerator)  # (a look at its gradients would all-reduce them)
         versions = _read_versions(accelerator) if is_judged else []
         if len(versions) == len(self._versions) > 1 and all(map(operator.gt, versions, self._versions)):
             self._clips_early = True
+        if is_judged and len(versions) < len(self._versions):  # It has dropped the gradients of a micro-batch.
+            self._note(_OTHER)
         result = original(accelerator, loss, **kwargs)
         self._note(_BACKWARD)
         if is_judged:
@@ -151,6 +161,9 @@ class AccelerateAdapter:
     def _accumulate(self, original: Callable[..., None], accelerator: Any, /, *args: Any, **kwargs: Any) -> None:
         original(accelerator, *args, **kwargs)
         if self._controller.training.is_run_by_trainer:
+            return
+        if self._is_plain(accelerator):
+            self._controller.training.note_accumulation(accelerator.gradient_accumulation_steps)
             return
         if self._is_sharing and accelerator is not self._accelerator:
             self._begin_later_training(accelerator)

@@ -19,6 +19,7 @@ class ScriptTraining:
         is_alone: whether the script computes all of each step itself, and stops only for rounds.
         is_undivided: whether no step of the run was divided so far. The script then has its own random numbers.
         draws_batches: whether the loop makes its batches itself, and may take turns. All then draw the same ones.
+        configured_micro_batches: those that a plain loop has asked its library to accumulate.
         has_taken_turns: whether the run has, so that each machine needs random numbers of its own.
     """
 
@@ -33,6 +34,7 @@ class ScriptTraining:
         self.is_alone = settings.briefing.is_alone and settings.all_reduces
         self.is_undivided = self.is_alone and settings.briefing.is_undivided
         self.draws_batches = False
+        self.configured_micro_batches = 1
         self.has_taken_turns = False
         self._deviation: Reason | None = None
         self._lack_of_state: Reason | None = None
@@ -103,6 +105,9 @@ class ScriptTraining:
             self._deviation = reason
         if reason.cause in (Cause.LACKS_STATE, Cause.OTHER_TRAINING):
             self._lack_of_state = self._lack_of_state or reason
+
+    def note_accumulation(self, micro_batches: int) -> None:
+        self.configured_micro_batches = micro_batches
 
     def note_turns(self) -> None:
         self.has_taken_turns = True

@@ -26,6 +26,8 @@ class RunConfig(Struct, kw_only=True):
         has_given_shares: whether ``--share`` has set them.
         fills_shares: whether equal shares get the same number of batches. In earlier releases, they did not.
         keeps_shuffle: whether shared steps keep the script's shuffle. In earlier releases, that needed an option.
+        is_accelerate_plain: whether a loop around Accelerate in a single process is a plain loop. In earlier releases,
+            it got only its machine's micro-batches, and their records have only those.
         division: empty until the scripts have shown what ``--divide`` means for them.
         shape: the batch size, accumulation and world size of a shared step; see
             :class:`~stretto.hooks.shared.recipes.Recipe`.
@@ -42,6 +44,7 @@ class RunConfig(Struct, kw_only=True):
     has_given_shares: bool = False
     fills_shares: bool = False
     keeps_shuffle: bool = True
+    is_accelerate_plain: bool = True
     division: str = ""
     shape: str = ""
     strategy: str = ""

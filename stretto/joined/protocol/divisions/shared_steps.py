@@ -132,7 +132,8 @@ class SharedSteps:
         if data_checks.have_tolerated_differences(state, participants):
             sharing = replace(sharing, had_other_data=True)
         recipe = first.report.data.recipe
-        sharing = replace(sharing, has_own_loop=not recipe.counts_steps)
+        skips_batches = bool(recipe.framework) and recipe.micro_batches > 1 and not recipe.counts_steps
+        sharing = replace(sharing, has_own_loop=not recipe.counts_steps, skips_batches=skips_batches)
         last_step = recipe.last_step or recipe.steps or None
         state = events.update(state, sharing=sharing, last_step=last_step)
         if active:

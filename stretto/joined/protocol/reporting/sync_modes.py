@@ -62,6 +62,7 @@ def summarize_model(
         verdict = verdict.partition("single-machine")[0] + "the script running alone"
     elif state.sharing.has_own_loop and verdict in (_VERDICTS["exact"], _VERDICTS["rounded"]):
         verdict += ", unless the loop decides by its training metrics"
+        verdict += " or counts its own batches" if state.sharing.skips_batches else ""
     if fidelity != "rounded" and state.all_reduce.rounded_steps:
         verdict += ", and gradients were quantized"
     reasons = _explain_deviations(state) if explains and has_all_data else ""  # (else the line before has them)
