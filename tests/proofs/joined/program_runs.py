@@ -183,9 +183,13 @@ def tally(machines):
         for batch in machine.batches():
             by_step[batch["step"]].append(batch["rate"])
     rates = [min(by_step[step]) for step in sorted(by_step)]  # minimind sets a rate for each micro-batch
+    computed = max(len(machine.samples("computed") or machine.samples()) for machine in machines)
+    work = {"work": computed}
+    if machines[0].program.tally == "latents":  # The observer sees a frozen encoder, and not the model that trains.
+        work = {"work": max(len(machine.samples()) for machine in machines), "encoded": computed}
     return {
         "steps": len(rates),
-        "work": max(len(machine.samples("computed") or machine.samples()) for machine in machines),
+        **work,
         "batches": max(len(machine.batches()) for machine in machines),
         "trained": len(samples),
         "distinct": len(set(samples)),

@@ -262,6 +262,7 @@ PROGRAMS = {
         tally="latents",
         prepare="python make_sdxl.py",
         shares_steps=True,
+        accumulates=True,
         epochs=20,
     ),
     "torchtune": Program(

@@ -55,8 +55,8 @@ PLACES = {  # a module, a method, and how its arguments tell the numbers of the 
         lambda _, images, *rest: (images[:, 0, 0, 0].unique_consecutive() + 1) * 127.5,  # (outside the model)
     ),
     "latents": (
-        "diffusers.models.autoencoders.autoencoder_kl",
-        "AutoencoderKL.encode",
+        "diffusers.models.autoencoders.vae",
+        "Encoder.forward",
         lambda _, images: (images[:, 0, 0, 0] + 1) * 127.5,
     ),
     "pairs": ("trl.trainer.dpo_trainer", "DPOTrainer.compute_loss", lambda _, model, x: tokens(_, x["input_ids"])),
