@@ -151,6 +151,23 @@ def trainer(epochs=2, batch=2, accumulate=5, steps=-1, resume=None, peeks=False,
     model.save(steps=training.state.global_step, logged=logged, length=length)
 
 
+def clipping_by_norms():
+    """Its first start stops the launcher in step 12. It reads each norm after its step."""
+    model, norms = Net(), []
+    optimizer, _ = make_optimizer(model, 1)
+    for index in DataLoader(range(SAMPLES), 6):
+        model(index)["loss"].backward()
+        norm = nn.utils.clip_grad_norm_(model.parameters(), min(norms[-2:], default=1.0))
+        optimizer.step()
+        optimizer.zero_grad()
+        norms.append(norm.item())
+        if len(norms) >= 12 and MACHINE != "alone" and not Path("resumed").exists():
+            if len(norms) == 12 and MACHINE == "0":
+                os.kill(int(os.environ["LAUNCHER"]), signal.SIGTERM)
+            time.sleep(1)  # The run saves after one of the next steps.
+    model.save(steps=len(norms), norms=norms)
+
+
 def resuming_trainer(workers):
     """Its first start stops the launcher in step 6. Each step has a checkpoint. The ``workers`` are by machine."""
     import transformers

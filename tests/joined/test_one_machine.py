@@ -158,8 +158,9 @@ def accelerated(model, data, crashes):
     for x in (x for _ in range(4) for x in loader):
         optimizer.zero_grad()
         accelerator.backward(loss := model(x)["loss"])
+        norm = accelerator.clip_grad_norm_(model.parameters(), 0.1)
         optimizer.step()
-        losses.append(loss.item())
+        losses.append((loss.item(), norm.item()))
         crash_once(len(losses), crashes)
     return losses
 
@@ -305,7 +306,7 @@ def cut_power(job):
     job.wait()
 
 
-def test_a_loop_around_accelerate_logs_the_true_loss_of_the_saved_step(join):
+def test_a_loop_around_accelerate_logs_the_true_loss_and_norm_of_the_saved_step(join):
     pytest.importorskip("accelerate")
     compare(join, "accelerated", (53,))
 

@@ -148,6 +148,14 @@ def test_loaders_that_read_ahead_resume_with_each_sample_once(share, workers, ma
     assert_same_training(ended.saved(0), alone("resuming_trainer", workers=()))
 
 
+def test_a_resumed_loop_reads_the_true_gradient_norm_of_the_saved_step(share):
+    assert share("clipping_by_norms", ALL_REDUCE, "--share=1,1").code == 128 + signal.SIGTERM
+    Path("resumed").touch()
+    ended = share("clipping_by_norms", "--resume", ALL_REDUCE, "--share=1,1")
+    assert "from its saved state" in ended.said and SAME_MODEL in ended.said
+    assert ended.saved(0)["norms"] == pytest.approx(alone("clipping_by_norms")["norms"], rel=1e-4)
+
+
 @pytest.mark.proof
 def test_a_resume_that_would_skip_epochs_is_refused(share):
     alone("trainer", accumulate=1)

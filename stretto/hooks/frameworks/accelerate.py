@@ -93,7 +93,7 @@ class AccelerateAdapter:
     def patch(self, module: Any) -> None:
         kind = module.Accelerator
         loaders = sys.modules["accelerate.data_loader"]
-        needs = ("_do_sync", "self._optimizers", "unscale_gradients", *_SAVING, *_ENDING)
+        needs = ("_do_sync", "self._optimizers", "unscale_gradients", "clip_grad_norm_", *_SAVING, *_ENDING)
         if not self._context.knows(_NAME, *((kind, need) for need in needs)):
             return
         replace(kind, "__init__", self._construct)
@@ -101,6 +101,7 @@ class AccelerateAdapter:
         replace(kind, "backward", self._backward)
         replace(module.AcceleratedOptimizer, "step", self._step)
         replace(kind, "unscale_gradients", self._reduce_first)  # (Accelerate's clipping calls it)
+        replace(kind, "clip_grad_norm_", self._clip)
         asks = kind.sync_gradients
         kind.sync_gradients = asks.getter(partial(self._read_sync, asks.fget))
         points.SCHEDULER_STEP.set(Feature.FRAMEWORKS, self._step_scheduler)
@@ -157,6 +158,11 @@ class AccelerateAdapter:
             self._versions = [] if accelerator.gradient_state.sync_gradients else _read_versions(accelerator)
         self._context.rank.past.on_loss(loss)
         return result
+
+    def _clip(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        norm = original(*args, **kwargs)
+        self._context.rank.past.on_norm(norm)
+        return norm
 
     def _accumulate(self, original: Callable[..., None], accelerator: Any, /, *args: Any, **kwargs: Any) -> None:
         original(accelerator, *args, **kwargs)

@@ -164,6 +164,10 @@ class LoopPast(Past):
             with unrecorded:
                 self._reads.on_backward(loss, f"loss{WITH_GRADIENT}")
 
+    def on_norm(self, norm: object) -> None:
+        if self._mode.is_in_loop:
+            self._reads.on_norm(norm)
+
     def _after_update(self) -> None:
         if not self._is_in_lockstep or self._find_position() != self._position:
             self._end_interval()

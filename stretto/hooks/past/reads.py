@@ -108,6 +108,11 @@ class Reads:
         """Call it after a backward pass. A script may collect its losses as tensors."""
         self._follow_number(kind, loss if _is_number(loss) else None)
 
+    @unrecorded
+    def on_norm(self, norm: object) -> None:
+        """Call it after clipping. A script may read the last replayed step's norm only after it has caught up."""
+        self._follow_number(f"norm{WITH_GRADIENT}", norm if _is_number(norm) else None)
+
     def _follow_number(self, kind: str, x: Any) -> None:
         """A tracked one may have no value yet. Without one, a stand-in stays a stand-in."""
         if not self._mode.replays:

@@ -142,9 +142,13 @@ class StepCalls:
 
     def _clip(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
         norm = self._call_or_skip(_make_norm, proceed, *args, **kwargs)
-        is_followed = self._mode.is_alone and self._mode.is_in_loop and not torch.compiler.is_compiling()
-        with unrecorded:
-            return self._results.on_result("output", norm) if self._results and is_followed else norm
+        if not self._mode.is_in_loop or torch.compiler.is_compiling():
+            return norm
+        if self._results and self._mode.is_alone:
+            with unrecorded:
+                return self._results.on_result("output", norm)
+        self._reads.on_norm(norm)
+        return norm
 
     def _skip_scaled_step(self, _: object, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         self._has_skipped_step = True

@@ -41,6 +41,9 @@ class Past:
     def on_loss(self, loss: object) -> None:
         """Call it after a framework's backward pass, with the script's loss. PyTorch has seen only a multiple."""
 
+    def on_norm(self, norm: object) -> None:
+        """Call it with the gradient norm that a framework's clipping returns. It may not use that of PyTorch."""
+
     def syncing(self) -> AbstractContextManager[None]:
         """Surround each sync point with it."""
         return nullcontext()
