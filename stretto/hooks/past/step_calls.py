@@ -146,7 +146,7 @@ class StepCalls:
             return norm
         if self._results and self._mode.is_alone:
             with unrecorded:
-                return self._results.on_result("output", norm)
+                self._results.on_result("output", norm)
         self._reads.on_norm(norm)
         return norm
 
