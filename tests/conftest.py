@@ -45,6 +45,15 @@ def _seeded() -> None:
     torch.manual_seed(0)
 
 
+@pytest.fixture(autouse=True)
+def _own_accelerate_state() -> Iterator[None]:
+    """Accelerate keeps the precision and the ranks of the first ``Accelerator`` for all others, also in forks."""
+    yield
+    if state := sys.modules.get("accelerate.state"):
+        state.GradientState._reset_state()
+        state.AcceleratorState._reset_state(reset_partial_state=True)
+
+
 @pytest.fixture
 def hangups() -> Iterator[None]:
     """Let SIGHUP reach the programs that a test starts. Under ``nohup`` they would inherit that it is ignored."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -25,13 +24,6 @@ SAMPLES, BATCH, EPOCHS = 96, 16, 3
 GENERATOR = torch.Generator().manual_seed(0)
 X = torch.randn(SAMPLES, 8, generator=GENERATOR)
 Y = X @ torch.arange(8.0)[:, None] / 8
-
-
-@pytest.fixture(autouse=True)
-def _own_settings() -> Iterator[None]:
-    """Accelerate keeps the precision of the first ``Accelerator`` of a process for all others."""
-    yield
-    AcceleratorState._reset_state(reset_partial_state=True)
 
 
 def evaluate(accelerator: Any, net: nn.Module, loader: Any) -> float:
