@@ -71,8 +71,8 @@ def test_the_all_reduce_trains_the_model_of_one_machine(share, loop, arguments):
     assert ("keeps a table" if loop == "gan" else SAME_MODEL) in ended.said  # (its loop looks its samples up)
     assert_same_training(joined := ended.saved(0), expected)
     # Each worker loads two batches ahead. These stay whole, since the loss has not been tested by then.
-    # Accelerate's loader is one batch ahead, so two more steps stay whole, and one more batch of each epoch.
-    read_ahead = 7 * (6 if loop == "accelerate" else 2 * arguments.get("workers", 0))
+    # Accelerate's loader is one batch ahead, so one more batch of each epoch stays whole.
+    read_ahead = 7 * (2 if loop == "accelerate" else 2 * arguments.get("workers", 0))
     if loop == "accelerate" and "accumulate" not in arguments:  # (its model notes each batch, so none is left out)
         assert "share the micro-batches" in ended.said and "computes all forward passes" in ended.said
     else:

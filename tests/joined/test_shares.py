@@ -146,7 +146,8 @@ ACCUMULATING = Recipe(micro_batches=2, is_known=True)
     [
         (ACCUMULATING, RunState(), {0, 1}, [(1, 0, True), (1, 2, True)], 0),
         (Recipe(micro_batches=2), RunState(), {0, 1}, [(1, 0, True), (1, 2, True)], 4),
-        (Recipe(), RunState(), {0, 1}, [(1, 1, True), (1, 3, True)], 5),
+        (Recipe(has_other_micro_batches=True), RunState(), {0, 1}, [(1, 1, True), (1, 3, True)], 5),
+        (Recipe(), RunState(), {0, 1}, [(1, 1, True), (1, 3, True)], 0),
         (ACCUMULATING, RunState(round=3), set(), [(7, 2, True), (7, 2, True)], 10),
         (ACCUMULATING, RunState(round=3), set(), [(7, 0, True), (5, 4, True)], 10),
         (ACCUMULATING, RunState(round=3), set(), [(7, 0, True), (7, 4, False)], 7),

@@ -229,7 +229,7 @@ class AccelerateAdapter:
                 "accumulate() and one accelerator.backward() for each batch, and optimizers and schedulers that all "
                 "step when Accelerate says"
             )
-            self._context.data.on_recipe(Recipe())
+            self._context.data.on_recipe(Recipe(has_other_micro_batches=True))
 
     # The loader
 

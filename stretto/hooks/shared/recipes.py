@@ -23,6 +23,7 @@ class Recipe(Message):
     Attributes:
         framework: the name of the framework that runs the loop.
         micro_batches: their number in a step, as far as the framework lets them be assigned.
+        has_other_micro_batches: whether its all-reduce waits for micro-batches that cannot be assigned.
         batch_size: the samples in a micro-batch of one rank; 0 if it is not fixed.
         slices: into how many slices a micro-batch can be cut.
         can_slice: false if the model itself cuts each micro-batch into a fixed number of pieces.
@@ -41,6 +42,7 @@ class Recipe(Message):
 
     framework: str = ""
     micro_batches: int = 1
+    has_other_micro_batches: bool = False
     batch_size: int = 0
     slices: int = 1
     can_slice: bool = True

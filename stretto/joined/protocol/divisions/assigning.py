@@ -57,14 +57,14 @@ class Assigner:
         """Return the step up to which all batches must stay whole, since a new script has read such ones ahead; or 0.
 
         Those of a restart are whole, and so are those that a loader reads before the loss is tested. An all-reduce can
-        leave slices out in favor of a whole batch only if its step has no other micro-batch. A recipe that is not known
-        may have uncounted ones.
+        leave slices out in favor of a whole batch only if its step has no other micro-batch.
         """
         new = [one for one in self.participants if one.report.is_first]
         if not new or (self.state.round and self.active):
             return 0
         recipe = new[0].report.data.recipe
-        if recipe.is_known and (recipe.micro_batches == 1 or not self.state.has_begun):
+        accumulates = recipe.micro_batches > 1 or recipe.has_other_micro_batches
+        if not accumulates or (recipe.is_known and not self.state.has_begun):
             return 0
         return max(one.global_step + _count_read_ahead(one.report) for one in new)
 
