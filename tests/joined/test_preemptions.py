@@ -27,6 +27,7 @@ from support.stores import seaweedfs
 from test_parked_weights import large_model as large_model
 
 from stretto.hooks.script.rank import Rank
+from stretto.launch.hosts.run_folder import RunFolder
 from stretto.launch.locks import lock_file
 
 pytestmark = [pytest.mark.network, pytest.mark.slow, pytest.mark.usefixtures("large_model")]
@@ -172,6 +173,18 @@ def test_the_handler_of_a_script_runs_once_and_after_the_last_save(real_pace_job
     training.finish()
     assert training.work[0]["H"] == 1 and find_saved_step(training.said) >= reached
     assert not training.list_differences()
+
+
+def test_a_signal_right_after_the_start_of_the_supervisor_stops_it_too(real_pace_jobs, monkeypatch):
+    def start(*arguments, original=RunFolder.start_supervisor):
+        supervisor = original(*arguments)
+        os.kill(os.getpid(), signal.SIGTERM)
+        return supervisor
+
+    monkeypatch.setattr(RunFolder, "start_supervisor", start)
+    training = real_pace_jobs(source=LOOP)
+    assert training.run() == 128 + signal.SIGTERM
+    assert "saving and stopping" in training.said and training.step < 200
 
 
 def test_a_second_signal_waits_while_the_script_prepares_its_last_save(real_pace_jobs, monkeypatch):

@@ -13,7 +13,7 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from typing import Final
@@ -28,7 +28,7 @@ from stretto.joined.backup.reporting import describe_plan
 from stretto.joined.hosts import alone, unfinished
 from stretto.joined.hosts.invitation import VARIABLE, Invitation, read_invitation, with_port
 from stretto.joined.hosts.on_hosts import is_unfinished
-from stretto.joined.hosts.terminal import Terminal
+from stretto.joined.hosts.terminal import SIGNALS, Terminal
 from stretto.joined.launch import Launch
 from stretto.joined.launcher import (
     changes_division,
@@ -52,7 +52,7 @@ from stretto.launch.cluster_file import DEFAULT_PORT
 from stretto.launch.display import Display
 from stretto.launch.hosts import peers
 from stretto.launch.hosts.admission import Admission, Application, vacant_place
-from stretto.launch.hosts.launcher import RECENT_BYTES, new_name
+from stretto.launch.hosts.launcher import RECENT_BYTES, collect_signals, new_name
 from stretto.launch.hosts.remote import PORTS
 from stretto.launch.hosts.run import NOT_BEGUN, Attempt, Host, Run
 from stretto.launch.hosts.run_folder import RunFolder, host_folders, known_runs, remove_old_runs
@@ -165,10 +165,10 @@ def attach(run: Run, display: Display) -> int:
     )
 
 
-def _follow(folder: RunFolder, offset: int, display: Display) -> int:
+def _follow(folder: RunFolder, offset: int, display: Display, signals: Sequence[int] = ()) -> int:
     """The run stays open until a terminal has shown its end."""
     with display:
-        code = Terminal(folder, offset, display).follow()
+        code = Terminal(folder, offset, display).follow(signals)
     folder.is_open &= folder.is_running
     return code
 
@@ -469,16 +469,26 @@ def _run(place: _Place, claims: ExitStack, display: Display, request: Request) -
     claims.enter_context(folder.lock("terminal"))
     offset = folder.read("output.log", -1)[1]
     folder.is_open = True
-    with folder.lock(waits=True) as lock:
-        assert lock is not None
-        folder.write_note("identity", place.host.identity, lasts=True)
-        folder.save(run)
-        claims.callback(folder.start_supervisor(lock).poll)
+    with ExitStack() as collecting:
+        with folder.lock(waits=True) as lock:
+            assert lock is not None
+            folder.write_note("identity", place.host.identity, lasts=True)
+            folder.save(run)
+            # A signal that ended only this process would leave the supervisor to train on, and never to save.
+            signals = collecting.enter_context(collect_signals(*SIGNALS))
+            claims.callback(folder.start_supervisor(lock).poll)
+        _announce(place, claims, display, request)
+        return _follow(folder, offset, display, signals)
+
+
+def _announce(place: _Place, claims: ExitStack, display: Display, request: Request) -> None:
+    """Tell the user, and the bucket of a lone machine, that the run begins or continues."""
+    run = place.run
     plan = describe_plan(launch_of(run), is_attached=True)
     verb = "continues" if run.has_begun or run.job.resumes else "begins"
     if place.index == 0 and launch_of(run).machines == 1:
         # The machine process takes a while to start. It is the one that warns of a failing bucket.
-        claims.callback(Presence(launch_of(run), folder, alone.LAUNCHER, lambda _: None).close)
+        claims.callback(Presence(launch_of(run), place.folder, alone.LAUNCHER, lambda _: None).close)
         line = f"{run.display_name} {verb} on this machine; {plan}"
         is_told = run.has_begun or (run.job.resumes and not request.resumes)  # (by the search for a run to continue)
         display.say(Detail(line) if is_told else line)
@@ -493,4 +503,3 @@ def _run(place: _Place, claims: ExitStack, display: Display, request: Request) -
         )
         say(f"{plan}. {use}:")
         print_line(f"\n    {invitation_line(run)}\n", False)
-    return _follow(folder, offset, display)

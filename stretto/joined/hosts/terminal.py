@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -15,6 +16,7 @@ from stretto.launch.display import Display
 from stretto.launch.hosts.launcher import collect_signals, describe_outcome, forget_closed_terminal
 from stretto.launch.hosts.run_folder import Line, RunFolder
 
+SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, *FOR_SCRIPTS)
 _POLL_SECONDS: Final = 0.1
 _STOP_NOTICE: Final = (
     "stopping this machine; the command gets the signal (Ctrl-C again kills it). To continue later, add --resume"
@@ -30,13 +32,17 @@ class Terminal:
         self._display = display
         self._signal: int | None = None
 
-    def follow(self) -> int:
+    def follow(self, earlier: Sequence[int] = ()) -> int:
         """Return the exit code when this machine has ended its part, or when the terminal is closed.
+
+        Args:
+            earlier: the signals that have come since the supervisor was started.
 
         Raises:
             ScriptFailed: the run has failed, or the supervisor was killed.
         """
-        with collect_signals(signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, *FOR_SCRIPTS) as received:
+        with collect_signals(*SIGNALS) as received:
+            received[:0] = earlier
             while self._folder.is_running and not self._folder.read_note("relays"):
                 while received and received[0] == signal.SIGHUP and self._signal is not None:
                     received.pop(0)  # A scheduler may kill the rest of the job when this process has ended.
