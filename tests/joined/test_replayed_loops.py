@@ -60,7 +60,6 @@ def assert_has_past(ended):
 
 
 def assert_trains_as_alone(ended, alone):
-    """Where Accelerate accumulates, a step in which a script fails lacks its part."""
     joined = ended.saved(0)
     assert [rate for *_, rate in joined["history"]] == [rate for *_, rate in alone["history"]]
     for name in ("weights", "last"):
@@ -100,6 +99,11 @@ def test_a_replay_keeps_statistics_and_random_numbers_and_compiled_graphs(restar
     ended = restart(**changes)
     assert_has_past(ended)
     assert CLAIM in ended.said
+
+
+def test_short_slices_are_still_taken_over_after_the_loss_was_tested_again(restart):
+    """A compiled loss hides the calls of the model, so its slices are not filled. Steps 65 and 66 test it again."""
+    assert CLAIM in restart(twist="compiled loss", accumulate=1, victims=(0,), failure_at=68).said
 
 
 @pytest.mark.sampled(1)

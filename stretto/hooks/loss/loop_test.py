@@ -49,7 +49,7 @@ class LoopTest:
     """The recordings and the comparisons of one rank. ``allows_short``: whether slices that cannot be filled are cut.
 
     Attributes:
-        forward: the calls of the latest tested batch, if that had one backward pass and they can be repeated.
+        forward: the calls of the latest whole batch of a test, if that had one backward pass and they can be repeated.
     """
 
     def __init__(self, data: RankData, filling: Filling, *, allows_short: bool) -> None:
@@ -152,9 +152,9 @@ class LoopTest:
 
     def examine(self, findings: Findings, loss: Tensor, reference: Reference, ordinal: int) -> None:
         """Note in ``findings`` and in the ``reference`` of this loss what slices would do to its gradient."""
-        self.forward = None
-        if self._recording is None:
+        if self._recording is None:  # A test of a slice. A takeover checks whether the earlier calls still fit.
             return
+        self.forward = None
         if self._search is not None:
             inner_sum = INNER_SUM if reference.may_have_inner_sum else ""
             findings.fill_obstacle = findings.fill_obstacle or self._search.obstacle or inner_sum
