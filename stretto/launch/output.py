@@ -194,6 +194,11 @@ class StopFilter:
     def __init__(self) -> None:
         self._is_in_traceback = False
 
+    def release(self, held: HeldTraceback, prefix: str) -> list[str]:
+        """Return what was held back before the stop. The signal may have reached the command before its launcher."""
+        is_of_stop = _INTERRUPTION.match(held.last_error() or "")
+        return [self.mark(line, prefix) if is_of_stop else line for line in held.release()]
+
     def mark(self, line: str, prefix: str) -> str:
         text = _RANK.sub("", line.removeprefix(prefix), count=1)
         begins = _TRACEBACK in text or _FRAME.match(text) is not None  # (those of several ranks are interleaved)

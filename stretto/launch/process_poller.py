@@ -195,7 +195,8 @@ class ProcessPoller:
         if pipe is run.messages:
             lines = [read_message(line, self.words, run.prefix) for line in lines]
         if is_error and self.stop_filter is not None:
-            lines = [*run.held_traceback.release(), *(self.stop_filter.mark(line, run.prefix) for line in lines)]
+            held = self.stop_filter.release(run.held_traceback, run.prefix)
+            lines = [*held, *(self.stop_filter.mark(line, run.prefix) for line in lines)]
         elif is_error:
             lines = run.held_traceback.filter(lines, time.monotonic())
         for line in lines:

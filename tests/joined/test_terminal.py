@@ -18,7 +18,7 @@ from stretto.launch.hosts.client import Contact
 from stretto.launch.hosts.reporter import Reporter
 from stretto.launch.hosts.run import AgentStatus, HostStatus
 from stretto.launch.hosts.ssh import HostError, NoAnswer
-from stretto.launch.output import StopFilter, kind_of
+from stretto.launch.output import HeldTraceback, StopFilter, kind_of
 from stretto.launch.process_poller import ProcessPoller
 from stretto.launch.roles import Role, RoleFile, Selection
 
@@ -85,6 +85,15 @@ def test_after_a_stop_only_an_error_of_the_script_s_own_is_left_of_its_traceback
     stop = StopFilter()
     kinds = {line: kind_of(stop.mark(f"0| {line}", "0| "), True) for line in lines}
     assert [line for line, kind in kinds.items() if kind == "err"] == ["saving", "OSError: the disk is full"]
+
+
+@pytest.mark.parametrize(
+    ("ending", "is_shown"), [([], False), (["api.SignalException: got signal: 15"], False), (["KeyError: 1"], True)]
+)
+def test_a_traceback_from_before_a_stop_is_shown_only_if_it_has_an_error_of_its_own(ending, is_shown):
+    held = HeldTraceback()
+    held.filter(["Traceback (most recent call last):", '  File "weakref.py", line 666', "    f()", *ending], 0.0)
+    assert {kind_of(line, True) for line in StopFilter().release(held, "")} == {"err" if is_shown else "quiet-err"}
 
 
 def test_the_prefix_of_a_replacement_is_the_number_of_the_machine_that_it_replaces(tmp_path):
