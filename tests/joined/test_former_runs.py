@@ -64,7 +64,7 @@ def join(tmp_path, monkeypatch, capfd):
     for module in ("joined.hosts.invited", "launch.hosts.launcher"):
         monkeypatch.setattr(f"stretto.{module}.new_name", lambda _: f"run-{next(numbers)}")
     monkeypatch.setattr(RunFolder, "start_supervisor", start_supervisor)
-    monkeypatch.setattr("stretto.joined.hosts.terminal.Terminal.follow", lambda _: 0)
+    monkeypatch.setattr("stretto.joined.hosts.terminal.Terminal.follow", lambda _, signals: 0)
     monkeypatch.setattr("stretto.launch.hosts.launcher.check_hosts", lambda x, *_, **__: (tuple(x), frozenset(), {}))
     monkeypatch.setattr("stretto.cli._runs_on_hosts.follow", start_hosts)
     monkeypatch.setattr("stretto.joined.hosts.on_hosts._ask_hosts", lambda run, _: run)

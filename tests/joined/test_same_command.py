@@ -27,7 +27,7 @@ def job(join, tmp_path, monkeypatch):
     """Run a job that saves and then ends with this exit code. ``moves``: the next one has another disk."""
 
     def run(options="", *, code=143, moves=False, command="sh train.py"):
-        def follow(terminal):
+        def follow(terminal, signals):
             folder = terminal._folder
             shutil.copy(STATE, folder.saved_state)
             folder.write_note("exit", str(code))
