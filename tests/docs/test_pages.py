@@ -103,3 +103,36 @@ def test_the_recipe_for_early_stopping_keeps_the_best_model_also_after_a_resume(
     epoch, best, of_saved_model = map(float, results[0].split())
     assert epoch < 99
     assert best == pytest.approx(of_saved_model, rel=1e-5)
+
+
+LATE_RANK_0 = """
+import os, time
+class Late:
+    def __init__(self, loader):
+        self.loader, self.epoch = loader, 0
+    def __iter__(self):
+        self.epoch += 1
+        while agent.rank == 0 and not os.path.exists(f"drawn{self.epoch}"):
+            time.sleep(0.001)
+        for number, batch in enumerate(self.loader, 1):
+            if number == 4:
+                open(f"drawn{self.epoch}", "w").close()
+            yield batch
+train_loader = Late(train_loader)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.network
+@pytest.mark.usefixtures("forked_agents")
+def test_the_recipe_for_early_stopping_saves_also_if_rank_0_gets_no_batch(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    validate, loop, *_ = blocks(TEXTS[DOCS / "how-to" / "validate-a-model.md"], "python")
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(VALIDATED_SCRIPT.format(recipe=LATE_RANK_0 + validate + loop))
+    lines = list[str]()
+    assert run_agents([sys.executable, "train.py", "asp"], 2, on_line=lines.append) == 0, lines
+    (result,) = {line.partition("| result ")[2] for line in lines if "| result " in line}
+    _, best, of_saved_model = map(float, result.split())
+    assert best == pytest.approx(of_saved_model, rel=1e-5)
