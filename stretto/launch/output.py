@@ -9,6 +9,7 @@ import os
 import re
 import sys
 import sysconfig
+from itertools import pairwise
 from pathlib import Path
 from typing import IO, Final
 
@@ -168,14 +169,15 @@ class HeldTraceback:
                 return found[1]
         return self._released
 
+    def list_errors(self) -> list[str]:
+        """Return the error of each traceback that is held back now."""
+        lines = (_RANK.sub("", line, count=1) for line in self._lines)
+        endings = (line for before, line in pairwise(lines) if _INDENTED.match(before))
+        return [found[1] for line in endings if (found := _ERROR_LINE.match(line)) is not None]
+
     def last_error(self) -> str | None:
         """Return the last error of the traceback that is, or was, held back: the one that ended the script."""
-        last, after_frame = self._released_last, False
-        for line in (_RANK.sub("", line, count=1) for line in self._lines):
-            if after_frame and (found := _ERROR_LINE.match(line)) is not None:
-                last = found[1]
-            after_frame = _INDENTED.match(line) is not None
-        return last
+        return next(reversed(self.list_errors()), self._released_last)
 
     def release(self) -> list[str]:
         """Return everything that was held back; lines pass again afterwards.
@@ -196,7 +198,7 @@ class StopFilter:
 
     def release(self, held: HeldTraceback, prefix: str) -> list[str]:
         """Return what was held back before the stop. The signal may have reached the command before its launcher."""
-        is_of_stop = _INTERRUPTION.match(held.last_error() or "")
+        is_of_stop = all(map(_INTERRUPTION.match, held.list_errors()))
         return [self.mark(line, prefix) if is_of_stop else line for line in held.release()]
 
     def mark(self, line: str, prefix: str) -> str:

@@ -88,10 +88,18 @@ def test_after_a_stop_only_an_error_of_the_script_s_own_is_left_of_its_traceback
 
 
 @pytest.mark.parametrize(
-    ("ending", "is_shown"), [([], False), (["api.SignalException: got signal: 15"], False), (["KeyError: 1"], True)]
+    ("ending", "is_shown"),
+    [
+        ([], False),
+        (["api.SignalException: got signal: 15"], False),
+        (["KeyError: 1"], True),
+        (["KeyError: 1", "Traceback (most recent call last):", "    g()", "api.SignalException: got signal: 15"], True),
+    ],
 )
 def test_a_traceback_from_before_a_stop_is_shown_only_if_it_has_an_error_of_its_own(ending, is_shown):
     held = HeldTraceback()
+    held.filter(["Traceback (most recent call last):", "    log()", "OSError: an earlier one"], 0.0)
+    held.release()
     held.filter(["Traceback (most recent call last):", '  File "weakref.py", line 666', "    f()", *ending], 0.0)
     assert {kind_of(line, True) for line in StopFilter().release(held, "")} == {"err" if is_shown else "quiet-err"}
 
