@@ -187,6 +187,17 @@ def test_a_signal_right_after_the_start_of_the_supervisor_stops_it_too(real_pace
     assert "saving and stopping" in training.said and training.step < 200
 
 
+def test_a_signal_that_also_ends_the_starting_supervisor_gives_its_own_exit_code(real_pace_jobs, monkeypatch):
+    def start(*arguments, original=RunFolder.start_supervisor):
+        supervisor = original(*arguments)
+        supervisor.kill()
+        os.kill(os.getpid(), signal.SIGTERM)
+        return supervisor
+
+    monkeypatch.setattr(RunFolder, "start_supervisor", start)
+    assert real_pace_jobs(source=LOOP).run() == 128 + signal.SIGTERM
+
+
 def test_a_second_signal_waits_while_the_script_prepares_its_last_save(real_pace_jobs, monkeypatch):
     def describe(rank, original=Rank._describe, **options):
         if os.environ.pop("HANGS_UP", ""):

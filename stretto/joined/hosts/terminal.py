@@ -58,8 +58,8 @@ class Terminal:
                 self._show_new_lines()
                 self._display.set_bar(self._folder.read_note("bar"))
                 time.sleep(_POLL_SECONDS)
-        self._show_new_lines()
-        return self._exit_code()
+            self._show_new_lines()
+            return self._exit_code(received)
 
     def _stop(self, number: int) -> None:
         if self._signal is None:
@@ -69,7 +69,8 @@ class Terminal:
             self._show(f"stretto: {SAVE_NOTICE if run is not None and run.size == 1 else _STOP_NOTICE}")
         self._folder.signal_supervisor(number)
 
-    def _exit_code(self) -> int:
+    def _exit_code(self, unsent: Sequence[int]) -> int:
+        """A signal to the whole job ends a supervisor that is still starting, so it is among the ``unsent`` ones."""
         run = self._folder.load()
         if self._signal is not None and run is not None and run.size == 1 and is_unfinished(run):
             folders = (RunFolder(name, 0) for name in (run.name, *run.job.resumes))
@@ -80,6 +81,9 @@ class Terminal:
         if code := self._folder.read_note("exit"):
             return int(code)
         if run is None or run.outcome is None:
+            if stops := [number for number in unsent if number in (signal.SIGINT, signal.SIGTERM)]:
+                self._folder.write_note("exit", str(128 + stops[0]))
+                return 128 + stops[0]
             raise ScriptFailed("Stretto has ended on this machine before the run; the same command returns to the run")
         if run.outcome.kind != "finished":
             self._show(f"stretto: {run.display_name} {describe_outcome(run)}")
