@@ -472,12 +472,16 @@ def _run(place: _Place, claims: ExitStack, display: Display, request: Request) -
     with ExitStack() as collecting:
         with folder.lock(waits=True) as lock:
             assert lock is not None
+            if run.has_begun and folder.read_note("identity") != place.host.identity:
+                # It may have the place of a lost founder, and must not begin that one's training a second time.
+                folder.begin_attempt(run.attempt.key)
             folder.write_note("identity", place.host.identity, lasts=True)
             folder.save(run)
             # A signal that ended only this process would leave the supervisor to train on, and never to save.
             signals = collecting.enter_context(collect_signals(*SIGNALS))
             claims.callback(folder.start_supervisor(lock).poll)
-        _announce(place, claims, display, request)
+        with suppress(BrokenPipeError):  # (the same signal may have ended a reader such as tee)
+            _announce(place, claims, display, request)
         return _follow(folder, offset, display, signals)
 
 

@@ -15,6 +15,7 @@ from stretto.errors import UsageError
 from stretto.launch.hosts.requests import Follow, Update
 from stretto.launch.hosts.run import HostStatus, Message, Run
 from stretto.launch.hosts.run_folder import RunFolder, Stream
+from stretto.launch.hosts.situation import Situation
 from stretto.launch.hosts.ssh import HostError, Session, check_command, is_here
 
 _POLL_SECONDS: Final = 0.25
@@ -91,6 +92,7 @@ class RunClient:
         self.contacts: dict[int, Contact] = {}
         self._ssh, self._stream, self._offset = ssh, stream, offset
         self._supervises, self._creates = supervises, is_new
+        self._has_seen_training = False
         self._unreachable: frozenset[int] | None = None
         self._news: queue.Queue[tuple[int, Update | HostError]] = queue.Queue(64)
         self._closed = threading.Event()
@@ -201,6 +203,7 @@ class RunClient:
                 news.bar,
                 time.monotonic(),
             )
+            self._has_seen_training |= Situation(run, news.message.statuses).is_training
             self._creates |= self._supervises and status is not None
             self.update(run)
             self._hear_of_others(news.message)
@@ -239,7 +242,14 @@ class RunClient:
                     while not self._closed.is_set():
                         message = Message(self.run, unreachable=self._unreachable)
                         request = Follow(
-                            message, index, self._supervises, self._creates, self._stream, offset, self.recalls
+                            message,
+                            index,
+                            starts=self._supervises,
+                            creates=self._creates,
+                            stream=self._stream,
+                            offset=offset,
+                            recalls=self.recalls,
+                            is_late=self._has_seen_training,
                         )
                         update = session.ask(request, Update)
                         offset = update.offset

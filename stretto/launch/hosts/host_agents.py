@@ -20,6 +20,7 @@ from stretto.launch.output import kind_of, message_of
 from stretto.launch.supervisor import NobodyLeft, Supervisor
 from stretto.membership.coordinator_process import CoordinatorOptions
 from stretto.membership.standing import expect_waiting, save_gateways, save_given_up
+from stretto.membership.vote_file import load_vote
 
 _MAX_CAUSE_LINES: Final = 200
 _REJOIN_SECONDS: Final = 30.0
@@ -220,6 +221,8 @@ class HostAgents:
             return AgentStatus(agent.label, "finished", view, agent.ending)
         if not agent.is_running:
             return AgentStatus(agent.label, "dead" if self.supervisor.has_given_up(agent) else "joining")
-        if standing is None:
-            return AgentStatus(agent.label, "joining" if agent.is_latecomer else "starting")
-        return AgentStatus(agent.label, _STATES[standing.state], view)
+        if standing is None and not agent.is_latecomer:
+            return AgentStatus(agent.label, "starting")
+        state = "joining" if standing is None else _STATES[standing.state]
+        lacks_vote = state == "joining" and load_vote(self._votes, agent.label) is None
+        return AgentStatus(agent.label, state, view, lacks_vote=lacks_vote)

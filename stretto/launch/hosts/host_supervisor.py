@@ -442,7 +442,7 @@ class HostSupervisor:
         run = situation.run
         try:
             with Session.of_run(run, index) as session:
-                request = Follow(Message(run), index, starts=True, creates=situation.is_training)
+                request = Follow(Message(run), index, starts=True, creates=situation.is_training, is_late=True)
                 self._peers.update(session.ask(request, Update).message.run)
         except HostError as e:
             if e.is_refusal:  # more attempts could get this machine banned

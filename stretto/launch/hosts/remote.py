@@ -210,6 +210,8 @@ class _Follower:
                 raise UsageError(f"it has no files of the run {run.name}")
             _make_room(run)
             folder.save(run)
+            if request.is_late:
+                folder.begin_attempt(run.attempt.key)
         if self._supervisor is not None:
             self._supervisor.poll()
         message, is_running = self._pass_on(request, folder)

@@ -363,12 +363,19 @@ for a majority; ``leaving``: its script goes on after the training; ``dead``: it
 
 
 class AgentStatus(Struct, frozen=True):
-    """One agent, the number of the latest membership view that it knows, and its ending if it has finished."""
+    """What a supervisor says about one of its agents.
+
+    Attributes:
+        view: the number of the latest membership view that it knows.
+        ending: how it has finished, if it has.
+        lacks_vote: whether it is not a member yet, and its predecessor has left it no vote.
+    """
 
     label: int
     state: AgentState
     view: int = 0
     ending: Ending | None = None
+    lacks_vote: bool = False
 
 
 class HostStatus(Struct, frozen=True, kw_only=True):

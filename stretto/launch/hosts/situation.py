@@ -103,12 +103,22 @@ class Situation:
 
     @property
     def given_up(self) -> frozenset[int]:
-        """The labels of the processes whose votes the training need not wait for."""
+        """The labels of the processes whose votes the training need not wait for.
+
+        A host that is back may lack its votes too. A coordinator is never restarted, and an agent has no vote after it
+        has left the run or lost its disk.
+        """
         if not self.has_quorum:
             return frozenset()
         labels = {label for index in self.lost for label in self.run.labels(index)}
         labels |= {agent.label for agent in self._agents("dead")}
-        return frozenset(labels | ({COORDINATOR_LABEL} if self.run.attempt.first in self.lost else set()))
+        # An agent that was outside of an earlier view may have become a voter since its status was sent.
+        views = {0, max((agent.view for agent in self._agents("training", "blocked")), default=0)}
+        labels |= {agent.label for agent in self._agents("joining") if agent.lacks_vote and agent.view in views}
+        first = self.run.attempt.first
+        if first in self.lost or (first in self.statuses and not self.has_coordinator):
+            labels.add(COORDINATOR_LABEL)
+        return frozenset(labels)
 
     @property
     def is_training(self) -> bool:

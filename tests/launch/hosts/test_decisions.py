@@ -81,6 +81,15 @@ def test_the_second_of_two_hosts_goes_on_only_if_the_launcher_misses_the_first_t
     assert situation(run, None, "blocked", unreachable=(0,)).given_up == {0, 1, -1}
 
 
+@pytest.mark.parametrize(
+    ("lacks_vote", "view", "given_up"), [(False, 0, {-1}), (True, 0, {0, -1}), (True, 3, {0, -1}), (True, 2, {-1})]
+)
+def test_nobody_waits_for_votes_that_a_returned_host_lacks(lacks_vote: bool, view: int, given_up: set[int]) -> None:
+    run = planned(1, 1)
+    returned = HostStatus(attempt=run.attempt.key, agents=(AgentStatus(0, "joining", view, lacks_vote=lacks_vote),))
+    assert Situation(run, {0: returned, 1: status(run, 1, "blocked@3")}).given_up == given_up
+
+
 def test_a_host_without_agents_has_the_coordinator() -> None:
     run = planned(1, 1, 0)
     assert run.attempt.first == 2 and situation(run, None, "blocked", "").given_up == {0}

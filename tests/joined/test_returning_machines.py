@@ -1,0 +1,125 @@
+"""Two machines train. The first one, which has the majority of the votes, fails and comes back without them."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from contextlib import suppress
+
+import psutil
+import pytest
+from support.launched_scripts import wait_until
+from support.ports import free_port
+from support.ssh_lab import open_lab
+
+pytestmark = [pytest.mark.network, pytest.mark.slow]
+PATIENCE = 120
+SCRIPT = """
+import pathlib, time, torch
+torch.manual_seed(0)
+model = torch.nn.Linear(8, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+for step, x in enumerate(torch.utils.data.DataLoader(torch.randn(320, 8), 8)):
+    model(x).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    if step == 20:
+        pathlib.Path("trains").touch()
+        while not pathlib.Path("../has-failed").exists():
+            time.sleep(0.05)
+pathlib.Path("weight").write_text(str(model.weight.sum().item()))
+"""
+
+
+class Machine:
+    """A machine whose disk is a folder."""
+
+    def __init__(self, disk):
+        self.disk = disk
+        self.output = disk.with_suffix(".log")
+        self._processes = []
+
+    def start(self, *words):
+        self.disk.mkdir(exist_ok=True)
+        (self.disk / "train.py").write_text(SCRIPT)
+        variables = os.environ | {"XDG_STATE_HOME": str(self.disk / "state")}
+        with self.output.open("w") as file:
+            command = [sys.executable, "-m", "stretto", *words]
+            self._processes.append(subprocess.Popen(command, cwd=self.disk, env=variables, stdout=file, stderr=file))
+        return self._processes[-1]
+
+    def join(self, *options):
+        return self.start("join", *options, "--share=1", "--", sys.executable, "train.py")
+
+    def read_invitation(self):
+        wait_until(lambda: "stretto://" in self.output.read_text())
+        return re.search(r"stretto://\S+", self.output.read_text())[0]
+
+    def cut_power(self):
+        own = [
+            process
+            for process in psutil.process_iter(["environ"])
+            if (process.info["environ"] or {}).get("XDG_STATE_HOME") == str(self.disk / "state")
+        ]
+        for action in (psutil.Process.suspend, psutil.Process.kill):
+            for process in own:
+                with suppress(psutil.NoSuchProcess):
+                    action(process)
+        for process in self._processes:
+            process.wait()
+
+
+@pytest.fixture
+def machines(tmp_path):
+    both = Machine(tmp_path / "first"), Machine(tmp_path / "second")
+    yield both
+    for machine in both:
+        machine.cut_power()
+
+
+def train_alone(folder):
+    folder.mkdir()
+    subprocess.run([sys.executable, "-c", SCRIPT], cwd=folder, check=True)
+    return float((folder / "weight").read_text())
+
+
+@pytest.mark.sampled(1, among="disk")
+@pytest.mark.parametrize("loss", ["disk", "vote"])
+def test_the_second_machine_trains_on_when_the_first_is_back_without_its_votes(machines, loss, tmp_path):
+    """An agent deletes its vote when it leaves the run, as after Ctrl-C."""
+    first, second = machines
+    port = free_port()
+    first.join("--machines=2", f"--port={port}", f"--address=127.0.0.1:{port}")
+    invitation = first.read_invitation()
+    survivor = second.join(invitation)
+    wait_until((second.disk / "trains").exists, PATIENCE)
+    first.cut_power()
+    (tmp_path / "has-failed").touch()
+    if loss == "disk":
+        shutil.rmtree(first.disk)
+        wait_until(lambda: "has no majority" in second.output.read_text(), PATIENCE)
+        assert second.start("invite").wait(PATIENCE) == 0
+        first.join(second.read_invitation(), "--machine=0")
+    else:
+        next(first.disk.rglob("vote-0")).unlink()
+        first.join(invitation)
+    assert survivor.wait(PATIENCE) == 0
+    assert float((second.disk / "weight").read_text()) == pytest.approx(train_alone(tmp_path / "alone"), abs=1e-6)
+
+
+@pytest.mark.proof
+def test_the_second_host_trains_on_when_ssh_finds_the_first_without_its_files(tmp_path):
+    with open_lab(tmp_path, "ab") as lab:
+        (lab.hosts.work("laptop") / "train.py").write_text(SCRIPT)
+        options = "--hosts=a,b", "--folder=~/work", "--copy", "--share=1,1", "--detach"
+        lab.ask("join", *options, "--", sys.executable, "train.py")
+        wait_until((lab.hosts.work("b") / "trains").exists, PATIENCE)
+        lab.hosts.power_off("a")
+        shutil.rmtree(tmp_path / "a/.local/state")
+        for name in ("laptop", *"ab"):
+            (tmp_path / name / "has-failed").touch()
+        lab.hosts.boot("a")
+        wait_until((weight := lab.hosts.work("b") / "weight").exists, PATIENCE)
+        lab.check_nothing_runs("ab")
+        assert float(weight.read_text()) == pytest.approx(train_alone(tmp_path / "laptop/alone"), abs=1e-6)
