@@ -57,7 +57,7 @@ def upload(volume):
     (volume / "join.log").touch()
 
 
-def test_three_providers_train_together_and_the_first_pod_gets_the_model_after_its_reset(tmp_path):
+def test_another_provider_takes_over_and_the_first_pod_gets_the_model_after_its_reset(tmp_path):
     ports = {"runpod": {10027: 29400}, "vast": {33526: 29400}, "sky": {}}
     volumes = [tmp_path / name / "workspace" for name in ("runpod", "vast")]
     with open_lab(tmp_path, list(ports), ports) as lab:
@@ -90,14 +90,14 @@ def test_three_providers_train_together_and_the_first_pod_gets_the_model_after_i
         (lab.hosts.work("sky") / "train.py").write_text(TRAIN)
         job = "\n".join([f"ln -s '{ROOT}' ~/stretto", from_page(r"\nsetup: (.*)"), from_page(r"\nrun: (.*)")])
         sky = start("sky", job, f"STRETTO_INVITATION={invitation}")
-        wait_until(lambda: all((tmp_path / name / "trains").exists() for name in ports), PATIENCE)
+        wait_until((tmp_path / "runpod/trains").exists, PATIENCE)  # (a batch of one sample leaves the others as spares)
 
         lab.hosts.power_off("runpod")
-        wait_until(lambda: "leads from now on" in said(), PATIENCE)  # (through the port of the other container)
+        wait_until(lambda: "from the last copy" in said(), PATIENCE)  # (through the port of the other container)
         ports["runpod"] = {10555: 29400}
         lab.hosts.boot("runpod")
         start_pod()
-        wait_until(lambda: "machine 0 (runpod) has the current weights" in said(), PATIENCE)
+        wait_until(lambda: "machine 0 (runpod) has joined the run as a spare" in said(), PATIENCE)
         (tmp_path / "hurry").touch()
         assert sky.wait(PATIENCE) == 0
         wait_until(lambda: said().count("ended well") == 2, PATIENCE)

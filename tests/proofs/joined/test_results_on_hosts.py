@@ -25,7 +25,7 @@ for x in torch.utils.data.DataLoader(torch.randn(320, 64), 8, shuffle=True):
     optimizer.step()
     optimizer.zero_grad()
 if sys.argv[1] in ("fails", f"fails-on-{socket.gethostname()}"):
-    sys.exit(1)
+    sys.exit(3)  # (after exit code 1, it would start again without slices, and find its own name)
 torch.save(model.state_dict(), "elsewhere.pt" if sys.argv[1] == "unsaved" else out / "model.pt")
 """
 
@@ -94,7 +94,7 @@ def test_invited_machines_follow_the_folder_of_the_first_one(lab, tmp_path):
         if closes_terminal:
             first.kill()
         second = start("b", experiment, re.findall(r"stretto://\S+", lab.output)[-1])
-        assert second.wait(PATIENCE) == (experiment == "fails")
+        assert second.wait(PATIENCE) == (3 if experiment == "fails" else 0)
         lab.check_nothing_runs("ab")
 
     train("first", closes_terminal=True)
