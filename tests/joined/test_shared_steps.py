@@ -14,6 +14,8 @@ from safetensors.torch import load_file
 from support import forked
 from test_joined_runs import join as join
 
+from stretto.hooks import frameworks
+from stretto.hooks.frameworks.accelerate import AccelerateAdapter
 from stretto.monitoring import Run
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
@@ -205,6 +207,14 @@ def test_an_accelerate_loop_that_counts_its_own_batches_keeps_its_training(share
     expected = alone("accelerate", **arguments)
     ended = share("accelerate", machines=len(workers), workers=workers, **arguments)
     assert SAME_MODEL in ended.said
+    assert_same_training(ended.saved(0), expected)
+
+
+def test_the_accelerate_loop_of_an_earlier_release_s_run_gets_only_its_own_micro_batches(share, monkeypatch):
+    """The record of such a run has only each machine's own reads."""
+    monkeypatch.setattr(frameworks, "AccelerateAdapter", lambda x, **_: AccelerateAdapter(x, may_be_plain=False))
+    expected, ended = alone("accelerate"), share("accelerate", ALL_REDUCE, "--share=1,1")
+    assert SAME_MODEL in ended.said and len(samples_of(ended.saved(0))) < 0.6 * len(samples_of(expected))
     assert_same_training(ended.saved(0), expected)
 
 
