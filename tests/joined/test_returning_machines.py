@@ -87,7 +87,7 @@ def train_alone(folder):
 @pytest.mark.sampled(1, among="disk")
 @pytest.mark.parametrize("loss", ["disk", "vote"])
 def test_the_second_machine_trains_on_when_the_first_is_back_without_its_votes(machines, loss, tmp_path):
-    """An agent deletes its vote when it leaves the run, as after Ctrl-C."""
+    """An agent deletes its vote when it leaves, as after Ctrl-C. The new disk comes before the old one is missed."""
     first, second = machines
     port = free_port()
     first.join("--machines=2", f"--port={port}", f"--address=127.0.0.1:{port}")
@@ -98,7 +98,6 @@ def test_the_second_machine_trains_on_when_the_first_is_back_without_its_votes(m
     (tmp_path / "has-failed").touch()
     if loss == "disk":
         shutil.rmtree(first.disk)
-        wait_until(lambda: "has no majority" in second.output.read_text(), PATIENCE)
         assert second.start("invite").wait(PATIENCE) == 0
         first.join(second.read_invitation(), "--machine=0")
     else:

@@ -67,6 +67,8 @@ _PATIENCE_SECONDS: Final = 900.0
 """How long a machine looks for the run. A scheduler may start the first machine much later."""
 _CLAIMS: Final = 10
 _NOTICE_SECONDS: Final = 20.0
+_RELAY_SECONDS: Final = 3.0
+"""How long the last sign of life of a machine may take to reach the others."""
 _PORT_SECONDS: Final = 8.0
 """How long the supervisor of an earlier run may take to give up the port."""
 
@@ -394,7 +396,7 @@ def _enter(request: Request, former: _Place | None, address: str, answer: Admiss
     _check_output(launch, min(run.vacant, default=0) if index is None else index, (run.name, *launch.resumes))
     is_local = addresses.is_loopback(addresses.split(address)[0])
     host = _this_host(request.port, request.outer or ("127.0.0.1",) * is_local)
-    answer = peers.apply(address, run.invitation, Application(host, index))
+    answer = _apply_for_place(address, run.invitation, host, index)
     if (index := answer.run.index_of(host.identity)) is None:
         raise UsageError(answer.refusal)
     is_home = former is not None and former.run.name == run.name and launch_of(former.run).is_home
@@ -403,6 +405,16 @@ def _enter(request: Request, former: _Place | None, address: str, answer: Admiss
     if former is not None and former.folder.has_saved_state and former.run.name not in (run.name, *run.job.resumes):
         say(f"that run does not continue {former.run.display_name}, whose weights stretto weights can still write here")
     return _Place(replace(run, files=checksums_of_command(run.job.command), routes=route), index)
+
+
+def _apply_for_place(address: str, secret: str, host: Host, index: int | None) -> Admission:
+    """A replacement may be here before the others have missed its predecessor, so a refusal is not final at once."""
+    deadline = time.monotonic() + peers.LOST_SECONDS + _RELAY_SECONDS
+    while True:
+        answer = peers.apply(address, secret, Application(host, index))
+        if not answer.refusal or answer.run.outcome is not None or time.monotonic() > deadline:
+            return answer
+        time.sleep(0.5)
 
 
 def _return_to(request: Request, former: _Place) -> _Place:
