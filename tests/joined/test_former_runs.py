@@ -19,8 +19,10 @@ from stretto.errors import DataError, UsageError
 from stretto.joined.backup.store import BackupStore
 from stretto.joined.backup.upkeep import BucketUpkeep
 from stretto.joined.hosts.invitation import VARIABLE, Invitation
+from stretto.joined.hosts.terminal import Terminal
 from stretto.joined.hosts.unfinished import describe_resuming
 from stretto.joined.launcher import launch_of
+from stretto.joined.result.records import Holding, Ticket, save_holding, save_ticket
 from stretto.launch.display import Display
 from stretto.launch.hosts import launcher, remote
 from stretto.launch.hosts.client import Contact
@@ -29,6 +31,7 @@ from stretto.launch.hosts.run_folder import KEPT_STATES, RunFolder, known_runs
 from stretto.launch.hosts.ssh import NoAnswer
 
 pytestmark = pytest.mark.network
+FOLLOW = Terminal.follow
 WAYS = pytest.mark.parametrize("way", ["--machines=2", "--hosts=a,b"])
 
 
@@ -169,6 +172,29 @@ def test_a_restarted_first_machine_does_not_train_a_finished_command_again(join,
     RunFolder("run-0", 0).save(replace(known_runs()[0], outcome=finished))
     assert "run-0 has finished" in join(line) and len(known_runs()) == 1
     assert "first machine of run-1" in join(f"{line} --other")
+
+
+@pytest.mark.parametrize(
+    ("options", "reached", "code", "ending"),
+    [
+        ("--output=out", "nothing", DataError.exit_code, "the result is on machine-1. This machine got no copy"),
+        ("--output=out", "the end", DataError.exit_code, "the result is on machine-1. This machine got no copy"),
+        ("--output=out", "the copy", 0, ""),
+        ("", "nothing", 0, "the result is on machine-1"),
+        ("", "the end", 0, ""),
+    ],
+)
+def test_a_first_machine_that_has_missed_the_end_says_where_the_result_is(join, options, reached, code, ending):
+    join(f"--machines=2 {options} -- sh")
+    folder = RunFolder("run-0", 0)
+    folder.save(replace(folder.load(), outcome=Outcome(kind="finished", exit_code=0, wall=0, first_host=1)))
+    if reached != "nothing":
+        save_holding(folder, Holding())
+    if reached == "the copy":
+        save_ticket("run-0", Ticket(fetched={}))
+    lines = []
+    assert FOLLOW(Terminal(folder, 0, Display(lambda line, _: lines.append(line)))) == code
+    assert [ending in line for line in lines] == [True] * bool(ending)
 
 
 def test_a_first_machine_takes_the_variable_that_was_made_for_its_address(join, invitation, monkeypatch):

@@ -9,11 +9,13 @@ from contextlib import suppress
 from typing import Final
 
 from stretto.core.signals import FOR_SCRIPTS
-from stretto.errors import ScriptFailed
+from stretto.errors import DataError, ScriptFailed
 from stretto.joined.hosts.on_hosts import is_unfinished
-from stretto.joined.launcher import SAVE_NOTICE, describe_stop
+from stretto.joined.launcher import SAVE_NOTICE, describe_stop, launch_of
+from stretto.joined.result.records import load_holding, load_ticket
 from stretto.launch.display import Display
 from stretto.launch.hosts.launcher import collect_signals, describe_outcome, forget_closed_terminal
+from stretto.launch.hosts.run import Host, Run
 from stretto.launch.hosts.run_folder import Line, RunFolder
 
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, *FOR_SCRIPTS)
@@ -87,7 +89,25 @@ class Terminal:
             raise ScriptFailed("Stretto has ended on this machine before the run; the same command returns to the run")
         if run.outcome.kind != "finished":
             self._show(f"stretto: {run.display_name} {describe_outcome(run)}")
+        elif run.outcome.first_host is not None:
+            return self._check_result(run, run.hosts[run.outcome.first_host])
         return run.outcome.exit_code
+
+    def _check_result(self, run: Run, holder: Host) -> int:
+        """Return the exit code of a finished run. A machine that has missed its end has shown no last lines."""
+        if holder.identity == self._folder.read_note("identity"):
+            return 0
+        launch = launch_of(run)
+        ending = f"stretto: {run.display_name} {describe_outcome(run)}"
+        if launch.is_home and launch.output and load_ticket(run.name).fetched is None:
+            self._show(
+                f"{ending}. This machine got no copy, so {launch.output} here may be out of date. Before you release "
+                f"{holder.name}, copy the folder of --output from {holder.folder} there"
+            )
+            return DataError.exit_code
+        if load_holding(self._folder) is None:
+            self._show(ending)
+        return 0
 
     def _show_new_lines(self) -> None:
         is_last = False

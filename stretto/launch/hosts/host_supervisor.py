@@ -330,7 +330,7 @@ class HostSupervisor:
             self._has_named_missing = True
             self._print(
                 f"the run waits up to {_LAST_HOPE_SECONDS / 60:g} minutes for {run.names(missing)}, which may have a "
-                f"later state. To continue now, run: {removal_command(run, missing)}"
+                f"later state or the final model. To continue now, run: {removal_command(run, missing)}"
             )
 
     def _finish(self, situation: Situation) -> None:

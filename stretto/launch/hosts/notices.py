@@ -20,7 +20,8 @@ def describe_minority(situation: Situation, index: int) -> str:
     run, missing = situation.run, situation.lost & situation.awaited
     return (
         f"{run.hosts[index].name} has no majority, and waits for {run.names(missing)}. A machine that has rebooted "
-        f"returns with its same command. To continue from the state here instead, run: {removal_command(run, missing)}"
+        "returns with its same command. If the run has finished there, take that result. To continue from the state "
+        f"here instead, run: {removal_command(run, missing)}"
     )
 
 
