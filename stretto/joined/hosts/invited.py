@@ -22,13 +22,13 @@ from msgspec.structs import replace
 
 from stretto.core.command_secrets import line_to_paste
 from stretto.core.user_messages import Detail
-from stretto.errors import NetworkError, Refused, ScriptFailed, UsageError
+from stretto.errors import DataError, NetworkError, Refused, ScriptFailed, UsageError
 from stretto.joined.backup.presence import Presence
 from stretto.joined.backup.reporting import describe_plan
 from stretto.joined.hosts import alone, unfinished
 from stretto.joined.hosts.invitation import VARIABLE, Invitation, read_invitation, with_port
 from stretto.joined.hosts.on_hosts import is_unfinished
-from stretto.joined.hosts.terminal import SIGNALS, Terminal
+from stretto.joined.hosts.terminal import SIGNALS, Terminal, describe_missing_result
 from stretto.joined.launch import Launch
 from stretto.joined.launcher import (
     changes_division,
@@ -146,6 +146,8 @@ def take_part(request: Request, display: Display) -> int:
                 return code
             if former is not None and _is_done(request, former.run):
                 say(f"{former.run.display_name} has finished this command. To train again, make a new invitation")
+                if missing := describe_missing_result(former.run, former.folder):
+                    raise DataError(missing)
                 return 0
             place = _choose_alone(request, former, claims) if request.is_alone else _choose_place(request, former)
             try:

@@ -89,25 +89,12 @@ class Terminal:
             raise ScriptFailed("Stretto has ended on this machine before the run; the same command returns to the run")
         if run.outcome.kind != "finished":
             self._show(f"stretto: {run.display_name} {describe_outcome(run)}")
-        elif run.outcome.first_host is not None:
-            return self._check_result(run, run.hosts[run.outcome.first_host])
-        return run.outcome.exit_code
-
-    def _check_result(self, run: Run, holder: Host) -> int:
-        """Return the exit code of a finished run. A machine that has missed its end has shown no last lines."""
-        if holder.identity == self._folder.read_note("identity"):
-            return 0
-        launch = launch_of(run)
-        ending = f"stretto: {run.display_name} {describe_outcome(run)}"
-        if launch.is_home and launch.output and load_ticket(run.name).fetched is None:
-            self._show(
-                f"{ending}. This machine got no copy, so {launch.output} here may be out of date. Before you release "
-                f"{holder.name}, copy the folder of --output from {holder.folder} there"
-            )
+        elif missing := describe_missing_result(run, self._folder):
+            self._show(f"stretto: {missing}")
             return DataError.exit_code
-        if load_holding(self._folder) is None:
-            self._show(ending)
-        return 0
+        elif _find_other_holder(run, self._folder) is not None and load_holding(self._folder) is None:
+            self._show(f"stretto: {run.display_name} {describe_outcome(run)}")  # (it has missed the last lines)
+        return run.outcome.exit_code
 
     def _show_new_lines(self) -> None:
         is_last = False
@@ -119,3 +106,22 @@ class Terminal:
     def _show(self, text: str, kind: str = "err") -> None:
         with suppress(OSError):  # (a closed terminal)
             self._display.show_kind(kind, text)
+
+
+def describe_missing_result(run: Run, folder: RunFolder) -> str:
+    """Return what the user must do if this is the first machine, and has missed the end of the run; else nothing."""
+    launch, holder = launch_of(run), _find_other_holder(run, folder)
+    if holder is None or not (launch.is_home and launch.output) or load_ticket(run.name).fetched is not None:
+        return ""
+    return (
+        f"{run.display_name} {describe_outcome(run)}. This machine got no copy, so {launch.output} is out of date "
+        f"unless both share it. Before you release {holder.name}, copy its output folder from {holder.folder}"
+    )
+
+
+def _find_other_holder(run: Run, folder: RunFolder) -> Host | None:
+    """Return the host with the result, unless it is the one of this folder."""
+    if run.outcome is None or run.outcome.first_host is None:
+        return None
+    holder = run.hosts[run.outcome.first_host]
+    return None if holder.identity == folder.read_note("identity") else holder
