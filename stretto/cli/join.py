@@ -671,7 +671,7 @@ def _describe_risk(run: Run, *, is_attached: bool) -> str:
 
 def _follow(run: Run, given: dict[str, Any], *, is_new: bool) -> int:
     if given["detach"]:
-        launcher.start_detached(run, given["ssh"])
+        launcher.start_detached(run, given["ssh"], is_new=is_new)
         say(f"{run.display_name} is running; see stretto status, logs, attach and stop")
         say(_describe_risk(run, is_attached=False))
         collecting.mention_unfetched(run)

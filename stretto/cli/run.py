@@ -327,7 +327,7 @@ def _run_on_hosts(planned: Run, show: LineHandler, web: int | None, *, detaches:
     if (tie := launcher.describe_tie(planned, is_attached=not detaches)) is not None:
         say(tie)
     if detaches:
-        launcher.start_detached(planned)
+        launcher.start_detached(planned, is_new=True)
         say(f"{planned.name} is running; see stretto status, logs, attach and stop")
         return 0
 

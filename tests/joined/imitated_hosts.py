@@ -54,7 +54,7 @@ class World:
             "joined.hosts.on_hosts._ask_hosts": lambda run, _: self._learn(run),
             "launch.hosts.launcher.new_name": lambda _: f"run-{next(numbers):02}",
             "launch.hosts.launcher.check_hosts": lambda hosts, *_, **__: (tuple(hosts), frozenset(), {}),
-            "launch.hosts.launcher.start_detached": lambda run, _: self._start(run),
+            "launch.hosts.launcher.start_detached": lambda run, _, is_new: self._start(run),
             "cli._runs_on_hosts.follow": self._follow,
         }.items():
             monkeypatch.setattr(f"stretto.{name}", value)

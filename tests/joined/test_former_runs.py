@@ -125,7 +125,7 @@ def test_an_interrupted_run_does_not_continue_unasked_with_a_changed_file_of_its
 
 @pytest.mark.parametrize("option", ["--output=out", ""])
 def test_a_detached_run_says_how_to_fetch_its_output_folder(join, monkeypatch, option):
-    monkeypatch.setattr("stretto.launch.hosts.launcher.start_detached", lambda *_: None)
+    monkeypatch.setattr("stretto.launch.hosts.launcher.start_detached", lambda *_, is_new: None)
     said = join(f"--hosts=a,b --detach {option} -- sh")
     assert ("fetch it with: stretto attach run-0" in said) == bool(option)
 
@@ -172,6 +172,15 @@ def test_a_restarted_first_machine_does_not_train_a_finished_command_again(join,
     RunFolder("run-0", 0).save(replace(known_runs()[0], outcome=finished))
     assert "run-0 has finished" in join(line) and len(known_runs()) == 1
     assert "first machine of run-1" in join(f"{line} --other")
+
+
+def test_a_restarted_first_machine_does_not_succeed_without_the_result(join, invitation, capfd):
+    join(line := f"{invitation.text} --machine=0 --output=out -- sh")
+    finished = Outcome(kind="finished", exit_code=0, wall=0, first_host=1)
+    RunFolder("run-0", 0).save(replace(known_runs()[0], outcome=finished))
+    with pytest.raises(SystemExit, match=f"^{DataError.exit_code}$"):
+        main(["join", *line.split()])
+    assert "This machine got no copy" in capfd.readouterr().err
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,8 @@ from support.launched_scripts import wait_until
 from support.ports import free_port
 from support.ssh_lab import open_lab
 
+from stretto.launch.hosts.run_folder import RunFolder
+
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 PATIENCE = 120
 SCRIPT = """
@@ -108,17 +110,24 @@ def test_the_second_machine_trains_on_when_the_first_is_back_without_its_votes(m
 
 
 @pytest.mark.proof
-def test_the_second_host_trains_on_when_ssh_finds_the_first_without_its_files(tmp_path):
+@pytest.mark.parametrize("lost", ["a", "ab"])
+def test_the_second_host_continues_when_ssh_finds_the_first_without_its_files(lost, tmp_path):
     with open_lab(tmp_path, "ab") as lab:
         (lab.hosts.work("laptop") / "train.py").write_text(SCRIPT)
         options = "--hosts=a,b", "--folder=~/work", "--copy", "--share=1,1", "--detach"
-        lab.ask("join", *options, "--", sys.executable, "train.py")
+        lab.ask(*(command := ("join", *options, "--", sys.executable, "train.py")))
         wait_until((lab.hosts.work("b") / "trains").exists, PATIENCE)
-        lab.hosts.power_off("a")
+        wait_until(lambda: any((tmp_path / "b/.local/state").rglob(RunFolder("", 1).saved_state.name)), PATIENCE)
+        for name in lost:
+            lab.hosts.power_off(name)
         shutil.rmtree(tmp_path / "a/.local/state")
         for name in ("laptop", *"ab"):
             (tmp_path / name / "has-failed").touch()
-        lab.hosts.boot("a")
+        for name in lost:
+            lab.hosts.boot(name)
+        if lost == "ab":
+            lab.ask(*command)
         wait_until((weight := lab.hosts.work("b") / "weight").exists, PATIENCE)
         lab.check_nothing_runs("ab")
+        assert ("continues from its saved state" in lab.ask("logs")) == (lost == "ab")
         assert float(weight.read_text()) == pytest.approx(train_alone(tmp_path / "laptop/alone"), abs=1e-6)

@@ -65,7 +65,9 @@ class RunClient:
         ssh: the ssh command; by default that of the run.
         stream, offset: which lines to receive; see :meth:`~stretto.launch.hosts.run_folder.RunFolder.read`.
         supervises: whether to start supervisors that are not running, and to tell them which hosts cannot be reached.
-        is_new: whether the hosts do not know the run yet.
+        is_new: whether the hosts do not know the run yet. Otherwise one without files joins late, since only the
+            others can have the saved state.
+        creates: whether hosts without files get the run even before another host has shown that it goes on.
         waits_for_all: whether to wait for hosts that are away or removed, too.
         skips_silent: whether :attr:`silent` hosts count as away.
 
@@ -84,6 +86,7 @@ class RunClient:
         offset: int = 0,
         supervises: bool = False,
         is_new: bool = False,
+        creates: bool = False,
         waits_for_all: bool = True,
         skips_silent: bool = False,
     ) -> None:
@@ -91,8 +94,8 @@ class RunClient:
         self.run, self.recalls, self._waits_for_all = run, False, waits_for_all
         self.contacts: dict[int, Contact] = {}
         self._ssh, self._stream, self._offset = ssh, stream, offset
-        self._supervises, self._creates = supervises, is_new
-        self._has_seen_training = False
+        self._supervises, self._creates = supervises, is_new or creates
+        self._is_late = not is_new
         self._unreachable: frozenset[int] | None = None
         self._news: queue.Queue[tuple[int, Update | HostError]] = queue.Queue(64)
         self._closed = threading.Event()
@@ -203,7 +206,7 @@ class RunClient:
                 news.bar,
                 time.monotonic(),
             )
-            self._has_seen_training |= Situation(run, news.message.statuses).is_training
+            self._is_late |= Situation(run, news.message.statuses).is_training
             self._creates |= self._supervises and status is not None
             self.update(run)
             self._hear_of_others(news.message)
@@ -249,7 +252,7 @@ class RunClient:
                             stream=self._stream,
                             offset=offset,
                             recalls=self.recalls,
-                            is_late=self._has_seen_training,
+                            is_late=self._is_late,
                         )
                         update = session.ask(request, Update)
                         offset = update.offset

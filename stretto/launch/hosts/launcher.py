@@ -242,13 +242,13 @@ def has_supervisor(client: RunClient) -> bool:
     return any(contact.is_running and not contact.has_left for contact in client.contacts.values())
 
 
-def start_detached(run: Run, ssh: str | None = None) -> None:
+def start_detached(run: Run, ssh: str | None = None, *, is_new: bool) -> None:
     """Start the supervisors that are not running, and return when they are.
 
     Raises:
         NetworkError: some hosts cannot be reached. The others go on.
     """
-    with RunClient(run, ssh, supervises=True, is_new=True) as client:
+    with RunClient(run, ssh, supervises=True, is_new=is_new, creates=True) as client:
         while not client.is_over and not all(one.status or one.error for one in client.contacts.values()):
             client.receive()
     if client.errors:
@@ -395,7 +395,7 @@ def add_hosts(run: Run, hosts: Sequence[Host], ssh: str | None, *, copies: bool,
     run = replace(run, removed=run.removed | former)
     checked, tunnels, _ = check_hosts(hosts, run.job, ssh or run.ssh, copies=copies, warn=say, run=run, absent=absent)
     run = replace(run.with_hosts(checked), tunnels=run.tunnels | tunnels)
-    with RunClient(run, ssh, supervises=True, is_new=True, waits_for_all=False) as client:
+    with RunClient(run, ssh, supervises=True, creates=True, waits_for_all=False) as client:
         added = range(len(run.hosts) - len(checked), len(run.hosts))
         while not client.is_over and not all(client.contacts[i].status or client.contacts[i].error for i in added):
             client.receive()

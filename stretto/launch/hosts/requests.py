@@ -86,7 +86,7 @@ class Follow(Struct, frozen=True, tag=True):
         creates: whether the host may be without a copy of the run. Otherwise that means that the run is long over.
         stream, offset: which lines to send; see :meth:`~stretto.launch.hosts.run_folder.RunFolder.read`.
         recalls: whether to start the supervisor even if the host has left the run.
-        is_late: whether other hosts train already. A host without files has then lost them, and is no founder.
+        is_late: whether the run may have trained already. A host without files has then lost them, and is no founder.
     """
 
     message: Message
