@@ -3,6 +3,7 @@
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 from contextlib import suppress
@@ -131,3 +132,25 @@ def test_the_second_host_continues_when_ssh_finds_the_first_without_its_files(lo
         lab.check_nothing_runs("ab")
         assert ("continues from its saved state" in lab.ask("logs")) == (lost == "ab")
         assert float(weight.read_text()) == pytest.approx(train_alone(tmp_path / "laptop/alone"), abs=1e-6)
+
+
+@pytest.mark.proof
+def test_a_host_that_is_back_without_its_files_does_not_start_over_despite_a_backup(tmp_path):
+    with open_lab(tmp_path, "a") as lab:
+        (lab.hosts.work("laptop") / "train.py").write_text(SCRIPT)
+        options = "--hosts=a", "--folder=~/work", "--copy"
+        launcher = lab.start("join", *options, "--", sys.executable, "train.py")
+        wait_until((lab.hosts.work("a") / "trains").exists, PATIENCE)
+        wait_until(lambda: "is safe on this machine" in lab.ask("status"), PATIENCE)
+        lab.hosts.power_off("a")
+        shutil.rmtree(tmp_path / "a/.local/state")
+        (tmp_path / "a/has-failed").touch()
+        lab.hosts.boot("a")
+        wait_until(lambda: "no files of the run" in lab.output or launcher.poll() is not None, PATIENCE)
+        assert "--resume" in lab.output and launcher.poll() is None
+        launcher.send_signal(signal.SIGHUP)
+        launcher.wait(PATIENCE)
+        assert "sending the backup" in lab.ask("join", *options, "--resume", "--", sys.executable, "train.py")
+        (tmp_path / "laptop/has-failed").touch()
+        weight = float((lab.hosts.work("a") / "weight").read_text())
+        assert weight == train_alone(tmp_path / "laptop/alone")

@@ -94,8 +94,8 @@ class RunClient:
         self.run, self.recalls, self._waits_for_all = run, False, waits_for_all
         self.contacts: dict[int, Contact] = {}
         self._ssh, self._stream, self._offset = ssh, stream, offset
-        self._supervises, self._creates = supervises, is_new or creates
-        self._is_late = not is_new
+        self._supervises, self._creates = supervises, creates
+        self._is_late, self._has_seen_supervisor = not is_new, False
         self._unreachable: frozenset[int] | None = None
         self._news: queue.Queue[tuple[int, Update | HostError]] = queue.Queue(64)
         self._closed = threading.Event()
@@ -207,7 +207,7 @@ class RunClient:
                 time.monotonic(),
             )
             self._is_late |= Situation(run, news.message.statuses).is_training
-            self._creates |= self._supervises and status is not None
+            self._has_seen_supervisor |= status is not None
             self.update(run)
             self._hear_of_others(news.message)
         if self._supervises and is_further_machine(self.run):
@@ -236,6 +236,15 @@ class RunClient:
         with contextlib.suppress(OSError):  # the hosts have their copies, which --hosts finds
             RunFolder(self.run.name, None).save(self.run)
 
+    def _may_create(self) -> bool:
+        """Return whether a host without files gets the run. It must not start over while this machine has a backup."""
+        if self._creates or not self._is_late:
+            return True
+        contacts = self.contacts.copy().items()
+        has_peer = any(one.status and one.is_fresh and self.run.hosts[index].agents for index, one in contacts)
+        has_backup = any(RunFolder(name, None).backup.exists() for name in (self.run.name, *self.run.job.resumes))
+        return self._supervises and self._has_seen_supervisor and (has_peer or not has_backup)
+
     def _follow(self, index: int) -> None:
         offset = self._offset
         while not self._closed.is_set():
@@ -248,7 +257,7 @@ class RunClient:
                             message,
                             index,
                             starts=self._supervises,
-                            creates=self._creates,
+                            creates=self._may_create(),
                             stream=self._stream,
                             offset=offset,
                             recalls=self.recalls,
