@@ -144,11 +144,14 @@ def take_part(request: Request, display: Display) -> int:
                 name = former.run.display_name
                 say(f"nothing was trained now, since {name} had finished. To train again, repeat the command")
                 return code
+            missing = "" if former is None else describe_missing_result(former.run, former.folder)
             if former is not None and _is_done(request, former.run):
                 say(f"{former.run.display_name} has finished this command. To train again, make a new invitation")
-                if missing := describe_missing_result(former.run, former.folder):
+                if missing:
                     raise DataError(missing)
                 return 0
+            if missing:
+                say(missing)
             place = _choose_alone(request, former, claims) if request.is_alone else _choose_place(request, former)
             try:
                 return _run(place, claims, display, request)

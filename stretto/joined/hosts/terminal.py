@@ -115,7 +115,7 @@ def describe_missing_result(run: Run, folder: RunFolder) -> str:
         return ""
     return (
         f"{run.display_name} {describe_outcome(run)}. This machine got no copy, so {launch.output} is out of date "
-        f"unless both share it. Before you release {holder.name}, copy its output folder from {holder.folder}"
+        f"unless both share it. Before you release {holder.name}, copy the output of its command in {holder.folder}"
     )
 
 

@@ -208,7 +208,7 @@ class HostSupervisor:
         if run.is_invited:
             self._notices.on_arrivals(run)
             if run.outcome is None and not self._is_leaving(agents, run):
-                self._has_failed = agents.own_exit_code is not None
+                self._has_failed = self._counts_as_failure(agents.own_exit_code, self._peers.situation())
         if run.outcome is None and (failure := agents.failure(name)) is not None:
             self._peers.update(replace(run, outcome=failure))
         if (error := agents.supervisor.saving_error) is not None and not self._is_leaving(agents, run):
@@ -218,6 +218,13 @@ class HostSupervisor:
             succeeded = frozenset(agent.label for agent in status.agents if agent.state == "finished")
             self._peers.update(replace(run, succeeded=succeeded))
         self._peers.dial_new_hosts()
+
+    def _counts_as_failure(self, code: int | None, situation: Situation) -> bool:
+        """A machine that has come too late stays to learn who has the result. The statuses of the others may lag."""
+        if code != TurnedAway.exit_code:
+            return code is not None
+        is_settled = self._has_lasted("turned away", True, _SETTLE_SECONDS)
+        return not situation.is_ending and (is_settled or not situation.is_training)
 
     def _pop_news(self, agents: HostAgents) -> bool:
         """Return whether something has changed while no agent runs here. A start and an end take several such turns."""

@@ -126,6 +126,11 @@ class Situation:
         return bool(self._agents("training", "blocked"))
 
     @property
+    def is_ending(self) -> bool:
+        """Whether an agent is past the end of the training."""
+        return bool(self._agents("leaving", "finished"))
+
+    @property
     def has_coordinator(self) -> bool:
         first = self._current().get(self.run.attempt.first)
         return first is not None and first.coordinates
@@ -134,7 +139,7 @@ class Situation:
     def is_model_lost(self) -> bool:
         """Whether no agent of these hosts has the model, or is about to build it."""
         current = self._current()
-        if len(current) < len(self.statuses) or self._agents("leaving", "finished"):
+        if len(current) < len(self.statuses) or self.is_ending:
             return False
         if any(status.is_model_lost for status in current.values()):
             return True

@@ -287,6 +287,21 @@ def test_an_invited_supervisor_that_serves_nobody_ends(clock, other, has_process
         assert next(filter(goes, range(50)), None) == hours
 
 
+@pytest.mark.parametrize(
+    ("code", "other", "seconds"),
+    [(8, "leaving", None), (8, "finished", None), (8, "training", 3), (8, None, 0), (1, "leaving", 0)],
+)
+def test_a_machine_that_is_turned_away_stays_while_the_others_finish(clock, code, other, seconds) -> None:
+    run = planned(1, 1)
+    supervisor = HostSupervisor(RunFolder("run", 0), 0, PeerSupervisors(run, 0, 1), EventLog(None, -1))
+
+    def leaves(second: int) -> bool:
+        clock.now = second
+        return supervisor._counts_as_failure(code, situation(run, "dead", other))
+
+    assert next(filter(leaves, range(100)), None) == seconds
+
+
 @pytest.mark.parametrize(("second", "said"), [("training", ["c is lost", "c is back"]), (None, [])])
 def test_a_host_that_is_cut_off_itself_calls_no_other_lost_or_back(clock, monkeypatch, second, said) -> None:
     run, folder, lines = planned(1, 1, 1), RunFolder("run", 0), []
