@@ -17,7 +17,7 @@ import click
 from stretto.cli import _event_logs, _progress_line, _tracking
 from stretto.errors import DataError
 from stretto.joined.hosts.home_backup import follow_with_backup
-from stretto.joined.hosts.unfinished import describe_resuming
+from stretto.joined.hosts.unfinished import describe_resuming, needs_resume
 from stretto.launch.display import Display, has_terminal
 from stretto.launch.hosts.client import RunClient
 from stretto.launch.hosts.launcher import attach, find_run
@@ -111,7 +111,7 @@ def follow(
         return follow_with_backup(
             run,
             ssh,
-            lambda: attach(run, display, ssh, is_new=is_new, advise=describe_resuming),
+            lambda: attach(run, display, ssh, is_new=is_new, advise=describe_resuming, needs_resume=needs_resume),
             display.say,
         )
 

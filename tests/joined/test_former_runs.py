@@ -20,7 +20,7 @@ from stretto.joined.backup.store import BackupStore
 from stretto.joined.backup.upkeep import BucketUpkeep
 from stretto.joined.hosts.invitation import VARIABLE, Invitation
 from stretto.joined.hosts.terminal import Terminal
-from stretto.joined.hosts.unfinished import describe_resuming
+from stretto.joined.hosts.unfinished import describe_resuming, needs_resume
 from stretto.joined.launcher import launch_of
 from stretto.joined.result.records import Holding, Ticket, save_holding, save_ticket
 from stretto.launch.display import Display
@@ -364,3 +364,14 @@ def test_the_name_of_a_run_means_its_latest_start_also_if_another_machine_has_ma
     write_backup(BackupStore(f"{later.bucket}/run-7"), "run-7", later, 50)
     assert "run-0 continues" in join(f"--resume-from=run-0 {line}")
     assert known_runs()[0].job.resumes == ("run-7", "run-0")
+
+
+def test_only_a_whole_backup_at_home_keeps_empty_hosts_waiting(join, tmp_path):
+    join("--hosts=a,b -- sh")
+    RunFolder("run-0", None).backup.mkdir(parents=True)
+    assert not needs_resume(known_runs()[0])
+    back_up(7)
+    assert needs_resume(known_runs()[0])
+    stop()
+    join(f"--hosts=a,b --resume --backup=file://{tmp_path}/bucket -- sh")
+    assert known_runs()[0].job.resumes == ("run-0",) and not needs_resume(known_runs()[0])

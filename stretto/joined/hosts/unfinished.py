@@ -117,6 +117,11 @@ def check_none_left(launch: Launch) -> None:
             )
 
 
+def needs_resume(run: Run) -> bool:
+    """Return whether the backup of a run is on this machine. Unlike a bucket, it reaches hosts only by ``--resume``."""
+    return bool(run.job.command and not launch_of(run).bucket and find_at_home((run.name, *run.job.resumes)))
+
+
 def describe_resuming(run: Run) -> str:
     """Return how a run continues if all its hosts are gone; empty unless it is one of ``stretto join``."""
     if not run.job.command:

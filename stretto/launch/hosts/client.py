@@ -8,6 +8,7 @@ import queue
 import socket
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Self
 
@@ -68,6 +69,7 @@ class RunClient:
         is_new: whether the hosts do not know the run yet. Otherwise one without files joins late, since only the
             others can have the saved state.
         creates: whether hosts without files get the run even before another host has shown that it goes on.
+        needs_resume: returns whether only a new start can give the saved state to hosts that have all lost it.
         waits_for_all: whether to wait for hosts that are away or removed, too.
         skips_silent: whether :attr:`silent` hosts count as away.
 
@@ -87,6 +89,7 @@ class RunClient:
         supervises: bool = False,
         is_new: bool = False,
         creates: bool = False,
+        needs_resume: Callable[[Run], bool] = lambda _: False,
         waits_for_all: bool = True,
         skips_silent: bool = False,
     ) -> None:
@@ -95,6 +98,7 @@ class RunClient:
         self.contacts: dict[int, Contact] = {}
         self._ssh, self._stream, self._offset = ssh, stream, offset
         self._supervises, self._creates = supervises, creates
+        self._needs_resume = needs_resume
         self._is_late, self._has_seen_supervisor = not is_new, False
         self._unreachable: frozenset[int] | None = None
         self._news: queue.Queue[tuple[int, Update | HostError]] = queue.Queue(64)
@@ -242,8 +246,7 @@ class RunClient:
             return True
         contacts = self.contacts.copy().items()
         has_peer = any(one.status and one.is_fresh and self.run.hosts[index].agents for index, one in contacts)
-        has_backup = any(RunFolder(name, None).backup.exists() for name in (self.run.name, *self.run.job.resumes))
-        return self._supervises and self._has_seen_supervisor and (has_peer or not has_backup)
+        return self._supervises and self._has_seen_supervisor and (has_peer or not self._needs_resume(self.run))
 
     def _follow(self, index: int) -> None:
         offset = self._offset

@@ -263,6 +263,7 @@ def attach(
     *,
     is_new: bool = False,
     advise: Callable[[Run], str] = lambda _: "",
+    needs_resume: Callable[[Run], bool] = lambda _: False,
 ) -> int:
     """Show the output of a run until it ends, and start the hosts that come back. Return the exit code.
 
@@ -270,6 +271,7 @@ def attach(
 
     Args:
         advise: returns what the user can do when all hosts are gone, if anything.
+        needs_resume: see :class:`RunClient`.
 
     Raises:
         ScriptFailed: the run has failed. The cause has been shown.
@@ -277,7 +279,14 @@ def attach(
     show = display.show
     offset = 0 if is_new else -RECENT_BYTES
     client = RunClient(
-        run, ssh, stream="output.log", offset=offset, supervises=True, is_new=is_new, waits_for_all=False
+        run,
+        ssh,
+        stream="output.log",
+        offset=offset,
+        supervises=True,
+        is_new=is_new,
+        needs_resume=needs_resume,
+        waits_for_all=False,
     )
     reporter, has_run = Reporter(client, display), False
     were_gone = False

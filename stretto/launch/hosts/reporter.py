@@ -21,8 +21,8 @@ class Reporter:
         self._display = display
         self._unreachable: set[int] = set()
         """The hosts that were said to be."""
-        self._reasons: set[str] = set()
-        """Those that were given. A host that was down may be back with another problem, such as an empty disk."""
+        self._down: set[int] = set()
+        """Those of them that gave no answer. They may be back with another problem, such as an empty disk."""
         self._lost: set[int] = set()
         """Those whose loss the other hosts report."""
         self._has_shown_cause = False
@@ -55,13 +55,13 @@ class Reporter:
         errors = {
             index: error
             for index, error in client.errors.items()
-            if index not in self._unreachable or not (isinstance(error, NoAnswer) or error.reason in self._reasons)
+            if index not in self._unreachable or (index in self._down and not isinstance(error, NoAnswer))
         }
         new = [index for index, error in errors.items() if not self._is_told(index, error)]
         is_settled = all(one.is_fresh or not one.is_running for one in client.awaited.values())
         if new and is_settled:
             self._unreachable.update(new)
-            self._reasons.update(errors[index].reason for index in new)
+            self._down = self._down.difference(new) | {index for index in new if isinstance(errors[index], NoAnswer)}
             reasons = "; ".join(dict.fromkeys(errors[index].reason for index in new))
             self._display.show(f"stretto: cannot reach {client.run.names(new)} ({reasons}); trying again", True)
 
