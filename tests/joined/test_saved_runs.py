@@ -44,7 +44,8 @@ def files(monkeypatch, tmp_path):
 def test_a_machine_without_a_state_gets_the_exact_weights_and_momentum_of_another(
     divide_epochs, files, options, unfreezes
 ):
-    assert divide_epochs("train", *options, "--restarts=0", fails_at=40, unfreezes=unfreezes).code == 1
+    # Measured times decide the interval. It is at most 32 steps here, so the exchange after step 16 comes by step 48.
+    assert divide_epochs("train", *options, "--restarts=0", fails_at=56, unfreezes=unfreezes).code == 1
     before = read_run(files[1])
     files[0].write_bytes(b"damaged")
     assert "continues from its saved state" in divide_epochs("train", *options, fails_at=0).said
