@@ -280,6 +280,7 @@ class Supervisor:
         while not self._is_over():
             self.poll()
             after_poll()
+        self._show_held_lines_of_machines()
         self._report_ended_agents()
         if self.saving_error is not None and self.error is None:
             raise self.saving_error
@@ -551,14 +552,24 @@ class Supervisor:
         self._poller.show_traceback(failed_agent.run)
         self.terminate()
 
+    def _show_held_lines_of_machines(self) -> None:
+        """Show what the leader has printed since its traceback, which includes its advice to the user.
+
+        All machines exit after a command fails, and any may be the first. If that one had no error, the lines of all
+        machines are shown.
+        """
+        if not self._runs_commands or self._failed_agent is None:
+            return
+        is_error_shown = self._failed_agent.run.held_traceback.last_error() is not None
+        for agent in self._agents:
+            if agent.run.is_shown or not is_error_shown:
+                self._poller.show_traceback(agent.run)
+
     def _report_ended_agents(self) -> None:
         """Print which agents were ended. Known only at the end, because an agent may have finished just when the signal
         came.
         """
         labels = [agent.label for agent in self._ended_with_it if not agent.has_succeeded]
-        if self._runs_commands and self._failed_agent and not self._failed_agent.run.held_traceback.last_error():
-            for agent in self._ended_with_it:  # (all machines exit after a command fails, and any may be the first)
-                self._poller.show_traceback(agent.run)
         if labels and self._failed_agent is not None and self._failed_agent.run.outcome is not Outcome.DISCONNECTED:
             run = self._failed_agent.run
             is_stopped = (run.exit_code or 0) - 128 in (signal.SIGINT, signal.SIGTERM)

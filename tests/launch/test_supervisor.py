@@ -29,6 +29,7 @@ from stretto.errors import DataError, ScriptFailed, UsageError
 from stretto.launch.endings import Ending, save_ending
 from stretto.launch.local import LaunchOptions, run_agents
 from stretto.launch.output import read_message
+from stretto.launch.roles import Role, RoleFile
 from stretto.launch.supervisor import Supervisor
 from stretto.membership.standing import Standing, save_standing
 
@@ -123,6 +124,33 @@ def test_the_traceback_of_a_joined_command_is_shown_although_another_machine_exi
         with pytest.raises(ScriptFailed):
             run.wait()
     assert "1| ValueError: the cause" in said
+
+
+@pytest.mark.parametrize("first", [0, 1])
+def test_the_leader_explains_an_error_of_all_commands_whichever_machine_exits_first(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, first: int
+) -> None:
+    """Machine 0 is the leader. The traceback of a third machine would only repeat the error."""
+    monkeypatch.setattr("stretto.launch.process_poller._HOLD_SECONDS", math.inf)
+    said = list[str]()
+    with Supervisor(
+        lambda line, _: said.append(line), piped=True, restarts=0, runs_commands=True, set_aside=lambda *_: None
+    ) as run:
+        for machine in range(3):
+            fail = (
+                "import os, sys, time, traceback\n"
+                f"try: raise ValueError('a bug on {machine}')\nexcept ValueError: traceback.print_exc()\n"
+                f"if {machine == 0}: print('stretto: what to do next', file=sys.stderr, flush=True)\n"
+                f"open({str(tmp_path / str(machine))!r}, 'w').close()\n"
+                f"while {machine != first} or len(os.listdir({str(tmp_path)!r})) < 3: time.sleep(0.01)\n"
+                "os._exit(1)"
+            )
+            run.start(machine, script(fail), {"STRETTO_STATE": str(run.folder)})
+            RoleFile(run.folder, machine).save(Role(is_shown=machine == 0))
+        with pytest.raises(ScriptFailed):
+            run.wait()
+    assert said.count("0| stretto: what to do next") == said.count("0| ValueError: a bug on 0") == 1
+    assert "2| ValueError: a bug on 2" not in said
 
 
 def test_consequences_of_a_failure_in_other_agents_are_not_shown(
