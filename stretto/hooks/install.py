@@ -35,6 +35,7 @@ from .messages.leader import Briefing
 from .past.last_checkpoint import LastCheckpoint
 from .past.loop import LoopPast
 from .restarted_files import guard_files
+from .resuming.first_steps import FirstStepsCheck
 from .resuming.resumption import Resumption
 from .script.model.modules import Modules
 from .script.optimizers.plateaus import PlateauMetrics
@@ -92,6 +93,8 @@ def install() -> None:
     rank.install()
     resumption = None if process is None else Resumption(rank, data, modules, process)
     _install_features(rank, data, modules, settings, resumption)
+    if process is not None and resumption is not None:
+        FirstStepsCheck(rank, data.controller, process, lambda: resumption.is_exact).install()
     points.PLATEAU_STEP.set(Feature.SCHEDULES, PlateauMetrics(data.controller, rank.leader).step)
     if settings.undo_log is not None:
         guard_files(guard_for(settings.undo_log), data, lambda: rank.past)

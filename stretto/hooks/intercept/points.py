@@ -16,11 +16,12 @@ from .dispatch import AuditEvents, Backward, Event, ModuleCall, Point
 
 # A step, from its batch to its end
 
-BATCH = Event(order=[Feature.LOSS_WEIGHTS, Feature.TAKEOVER, Feature.RESUME, Feature.REPLAY, Feature.TURN_TAKING])
+BATCH = Event(order=[Feature.LOSS_WEIGHTS, Feature.TAKEOVER, Feature.FIRST_STEPS, Feature.REPLAY, Feature.TURN_TAKING])
 MODULE_CALL = ModuleCall(
     "torch.nn:Module.__call__",  # Not for the layers inside a model.
     order=[
-        Feature.RESUME,  # In the first steps of a training, measures the inputs.
+        Feature.RESUME,  # After a finished training, gives the script its models again.
+        Feature.FIRST_STEPS,  # In the first steps of a training, measures the inputs.
         Feature.REPLAY,  # In a skipped step, returns placeholders instead of proceeding.
         Feature.TURN_TAKING,  # In another machine's turn, returns the outputs of this machine's last one.
         Feature.RECORDING,  # In a few steps, records the call, to repeat it on slices or on a whole batch.
@@ -57,7 +58,7 @@ BACKWARD = Backward(
         Feature.RANK,
     ],
 )
-BACKWARD_END = Event(order=[Feature.RESUME, Feature.TURN_TAKING])  # RANK fires it before the all-reduce.
+BACKWARD_END = Event(order=[Feature.FIRST_STEPS, Feature.TURN_TAKING])  # RANK fires it before the all-reduce.
 # REPLAY skips these in a skipped step, and TURN_TAKING in one without an update. MICRO_BATCHES first all-reduces its
 # sum. RANK notes the unscaled loss, checks what is clipped, and counts a step that the scaler skips.
 SCALE = Point("torch.amp:GradScaler.scale", order=[Feature.REPLAY, Feature.RANK])
@@ -80,7 +81,7 @@ SCALER_UPDATE = Point("torch.amp:GradScaler.update", order=[Feature.REPLAY, Feat
 BEFORE_UPDATE = Event(
     order=[Feature.FILLING, Feature.RECORDING, Feature.TURN_TAKING, Feature.MICRO_BATCHES, Feature.REPLAY]
 )
-FIRST_UPDATE = Event(order=[Feature.RESUME])  # Follows with the optimizer, if that has never made a step.
+FIRST_UPDATE = Event(order=[Feature.FIRST_STEPS, Feature.RESUME])  # Follows if the optimizer has never made a step.
 BEFORE_CLOSURE = Event(order=[Feature.RECORDING])  # Follows if the step has a closure.
 STEP_END = Event(
     order=[
@@ -94,7 +95,7 @@ STEP_END = Event(
     ]
 )
 AFTER_UPDATE = Event(order=[Feature.TURN_TAKING, Feature.REPLAY])
-BEFORE_FIRST_SYNC = Event(order=[Feature.MICRO_BATCHES, Feature.RESUME])
+BEFORE_FIRST_SYNC = Event(order=[Feature.MICRO_BATCHES, Feature.FIRST_STEPS, Feature.RESUME])
 BEFORE_SYNC = Event(order=[Feature.RESUME])
 COPY_FOR_SAVE = Event(order=[Feature.RESUME])  # Inside a sync point, when the machine process takes the state.
 BEFORE_SAVE = Event(order=[Feature.RESUME])  # Between two steps, where a sync point may follow.
@@ -115,7 +116,15 @@ STATE_DICT = Point(
 LOAD_STATE_DICT = Point("torch.nn:Module.load_state_dict", order=[Feature.RESUME, Feature.REPLAY])
 NEW_OPTIMIZER = Event(
     "torch.optim:Optimizer.__init__",
-    order=[Feature.RANK, Feature.DATA, Feature.MODULES, Feature.LOSS_WEIGHTS, Feature.FILE_GUARD, Feature.RESUME],
+    order=[
+        Feature.RANK,
+        Feature.DATA,
+        Feature.MODULES,
+        Feature.LOSS_WEIGHTS,
+        Feature.FILE_GUARD,
+        Feature.RESUME,
+        Feature.FIRST_STEPS,
+    ],
 )
 LOADED_OPTIMIZER = Event("torch.optim:Optimizer.__setstate__", order=[Feature.RANK, Feature.REPLAY])
 _LR = "torch.optim.lr_scheduler"

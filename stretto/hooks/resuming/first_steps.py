@@ -3,16 +3,24 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from typing import Any, Final
 
 import torch
 from torch import nn
 
 from ..data.passes import Pass
+from ..files.processes import CommandProcess
+from ..intercept import points
 from ..intercept.patch import Function
 from ..script.gradients.backward import BackwardPasses
+from ..script.rank import Rank
 from ..shared.devices import accelerator_in_use
+from ..shared.features import Feature
+from ..shared.logging import logger
+from ..shared.reasons import Cause, because
 from ..shared.unrecorded import unrecorded
+from ..step.controller import StepController
 from .samples import TOLERANCE, are_close, measure, take_samples
 
 _MAX_VALUES: Final = 8
@@ -55,6 +63,54 @@ class FirstSteps:
         self._batch = []
         self.is_watching = False
         return found
+
+
+class FirstStepsCheck:
+    """Attaches the measures to the save, or compares them. ``is_exact`` tells whether a later training is computed."""
+
+    def __init__(
+        self, rank: Rank, controller: StepController, process: CommandProcess, is_exact: Callable[[], bool]
+    ) -> None:
+        self._rank = rank
+        self._controller = controller
+        self._process = process
+        self._is_exact = is_exact
+        self._steps = FirstSteps(rank.backward)
+
+    def install(self) -> None:
+        points.BATCH.set(Feature.FIRST_STEPS, self._steps.on_batch)
+        points.BACKWARD_END.set(Feature.FIRST_STEPS, self._steps.on_backward)
+        points.NEW_OPTIMIZER.set(Feature.FIRST_STEPS, self._on_optimizer)
+        points.FIRST_UPDATE.set(Feature.FIRST_STEPS, self._before_first_update)
+        points.BEFORE_FIRST_SYNC.set(Feature.FIRST_STEPS, lambda: self._end(_MAX_VALUES))
+
+    def _on_optimizer(self, _: object) -> None:
+        self._steps.is_watching = True
+        points.MODULE_CALL.set(Feature.FIRST_STEPS, self._steps.on_module)
+
+    def _before_first_update(self, _: object) -> None:
+        if self._controller.syncs.has_synced and self._steps.is_watching:
+            self._end(1)
+
+    @unrecorded
+    def _end(self, count: int) -> None:
+        found = self._steps.end(count)
+        points.MODULE_CALL.set(Feature.FIRST_STEPS, None)
+        training = self._controller.training
+        is_later = self._controller.syncs.has_synced
+        if not (training.is_alone or training.is_undivided):
+            return
+        name = f"first-steps-{self._rank.number}-{self._controller.counter.global_step * is_later}"
+        with self._process.watch.paused():
+            if (first := self._process.attachments.read(name)) is None or self._process.is_later:
+                self._process.attachments.write(name, found)
+                return
+        is_computed = not is_later or (self._is_exact() and not training.is_run_by_trainer)
+        if is_computed and (kind := find_difference(first, found)):
+            difference = f"its first steps have other {kind} than at its first start"
+            training.note_deviation(because(Cause.OTHER_TRAINING, difference))
+            self._rank.publish_false_past()
+            logger.warning(f"the restarted script trains on, but {difference}. So its result may not be its own")
 
 
 def find_difference(first: dict[str, Any], now: dict[str, Any]) -> str:

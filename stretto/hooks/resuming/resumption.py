@@ -25,7 +25,6 @@ from ..shared.logging import logger
 from ..shared.reasons import Cause, because
 from ..shared.torch_internals import list_hooks
 from ..shared.unrecorded import unrecorded
-from .first_steps import FirstSteps, find_difference
 from .generators import get_states, set_states
 from .loaders import LoaderStates
 from .outputs import RecentOutputs
@@ -37,7 +36,6 @@ from .variables import Variables
 _WATCHED_CALLS: Final = 2
 _WATCHED_MODELS: Final = 8
 _PROGRESS_SECONDS: Final = 10.0
-_OTHER_START: Final = "Set the seeds in the script, and check that its data and its files are the same"
 
 
 class Resumption:
@@ -62,8 +60,6 @@ class Resumption:
         self._loaders = LoaderStates(data, process.watch, lambda: self.is_alone, self._on_other_batch)
         self._files = SavedFiles(process, self._is_inventing, self._on_wrong_file)
         self._trainings = FinishedTrainings(rank, modules, process, self._describe_end)
-        self._first_steps = FirstSteps(rank.backward)
-        self._first_measures: dict[str, Any] | None = None
         self._saved: dict[str, Any] | None = None
         self._ending: dict[str, Any] | None = None
         self._must_restore_again = False
@@ -84,9 +80,7 @@ class Resumption:
     def install(self) -> None:
         self._loaders.install()
         self._files.install()
-        points.BATCH.set(Feature.RESUME, self._first_steps.on_batch)
         points.BACKWARD.set(Feature.RESUME, self._backward)
-        points.BACKWARD_END.set(Feature.RESUME, self._first_steps.on_backward)
         points.NEW_OPTIMIZER.set(Feature.RESUME, self._on_optimizer)
         points.FIRST_UPDATE.set(Feature.RESUME, self._before_first_update)
         points.LOAD_STATE_DICT.set(Feature.RESUME, self._load_weights)
@@ -131,21 +125,19 @@ class Resumption:
             self.variables.forget_outer()
             self._watched_calls.clear()
             self._watched_passes = 0
-        self._first_steps.is_watching = self.is_alone
         points.MODULE_CALL.set(Feature.RESUME, self._on_module)
 
     def _foresee(self) -> None:
         """By now, the script knows its rank."""
         self._trainings.foresee()
         self._saved = saved = self._read_state()
-        self._first_measures = saved["first steps"]
         self._loaders.foresee(saved["loaders"])
         self.outputs.foresee(saved["outputs"])
         self._rank.own_state.own_shuffle = saved["shuffle"]
 
     def _on_module(self, proceed: Function, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         self._restore_again()
-        return self._first_steps.on_module(proceed, module, *args, **kwargs)
+        return proceed(module, *args, **kwargs)
 
     def watch_call(self, module: nn.Module, call: Function) -> Any:
         """Return ``call()``, a computed call of a model. The first ones show which variables it changes."""
@@ -166,30 +158,20 @@ class Resumption:
         self._process.note_training()
         if not self.has_save and self._rank.number == 0:
             self._files.give_up_hidden()
-        found = self._first_steps.end()
         points.MODULE_CALL.set(Feature.RESUME, None)
         self.variables.end_setup()
-        if self._first_measures is None:
-            training = self._controller.training
-            self._first_measures = found if training.is_alone or training.is_undivided else {}
-        elif kind := find_difference(self._first_measures, found):
-            self._deviate(f"its first steps have other {kind} than at its first start", _OTHER_START)
 
     @unrecorded
     def _before_first_update(self, optimizer: Optimizer) -> None:
         self._has_stepped = True
         if not self._controller.syncs.has_synced:
             return
-        found = self._first_steps.end(count=1) if self._first_steps.is_watching else {}
         points.MODULE_CALL.set(Feature.RESUME, None)
         self.variables.end_setup()
         if self.is_alone:  # (the next sync point may be many steps away)
             self._modules.survey(begins_training=False)
-        is_computed = self.is_exact and not self._controller.training.is_run_by_trainer
         if not self.is_replaying and self.is_alone:
-            self._trainings.begin_next(optimizer, found)
-        elif is_computed and self._ending and found and (kind := find_difference(self._ending["first step"], found)):
-            self._deviate(f"a later training begins with other {kind} than at its first start", _OTHER_START)
+            self._trainings.begin_next(optimizer)
 
     def _load_weights(self, proceed: Function, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         self._restore_again()
@@ -279,7 +261,6 @@ class Resumption:
         self._watched_calls.update({one: 0 for one in self._watched_calls if any(map(list_hooks, one.modules()))})
         state = {
             "place": (*self._place, not self._rank.is_sync_in_step),
-            "first steps": self._first_measures,
             "generators": get_states(with_devices=True),
             "shuffle": self._data.shuffle.describe(),
             "loaders": self._loaders.describe(),

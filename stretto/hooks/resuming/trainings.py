@@ -118,7 +118,7 @@ class FinishedTrainings:
                     found[f"{one.name}.{key}"] = x
         return {name: part for name, x in found.items() if has_storage(part := local_part(x))}
 
-    def begin_next(self, optimizer: torch.optim.Optimizer, first_step: dict[str, Any]) -> None:
+    def begin_next(self, optimizer: torch.optim.Optimizer) -> None:
         """Another optimizer is about to make its first step."""
         self.copy_model()
         if (ending := self._ending) is None:
@@ -126,7 +126,7 @@ class FinishedTrainings:
         place = ending["place"]
         is_replaced = not self._rank.trained_ids.isdisjoint(map(id, parameters_of([optimizer])))
         self._known |= self._copied if ending["is_exact"] and not is_replaced else {}
-        ending |= {"first step": first_step, "at end": self._at_end, "size": ending.get("size", 0) * is_replaced}
+        ending |= {"at end": self._at_end, "size": ending.get("size", 0) * is_replaced}
         with self._watch.paused(), suppress(OSError):  # (without these, a replay notices that it lacks the model)
             if ending["is_exact"]:
                 self._attachments.rename(self._unconfirmed, self._name(place, "tensors"))

@@ -14,6 +14,7 @@ class Feature(Enum):
     TURN_TAKING = "turns/"
     REPLAY = "past/"
     RESUME = "resuming/"
+    FIRST_STEPS = "resuming/first_steps.py"
     RANK = "script/rank.py"
     DATA = "data/"
     MODULES = "script/model/modules.py"
