@@ -78,7 +78,6 @@ nav:
       - reference/federated.md
       - reference/tools.md
       - reference/core.md
-      - reference/kept-names.md
       - details/glossary.md
   - Project:
       - benchmarks.md

@@ -40,19 +40,6 @@ WITHOUT_ALL = {
     "stretto.parameter_server.sparse_embeddings": ("rows_of",),
 }
 """The public names of modules that have no ``__all__``."""
-KEPT = {
-    "stretto.autotune": "min_steps parse_strategy_or_auto StepTimes StrategyForecasts TrainingPhase TrialBudget Tuner",
-    "stretto.checkpoint": (
-        "as_bytes assign_tensors check_tensors_match checksum create_part create_run_name flatten is_run_name "
-        "tensor_entries BackgroundWriter CheckpointName FlatState Part TensorEntry"
-    ),
-    "stretto.core": (
-        "check_layers derive_seed name_of parse_per_layer steps_between value_for AddsArrivals AnswersPeers "
-        "HasAllReduce HasOuterSteps ANY FIRST_SERVER UNNAMED ByLayer Epoch Named"
-    ),
-    "stretto.streams": "open_source MessageShard MessageStream",
-}
-"""Names that earlier versions have documented. They stay importable, but users do not need them."""
 _CREATED_BY_STRETTO = ("Agent", "Client", "MessageLoader", "ShardedLoader")
 """Classes whose constructors are not for users."""
 _LEADING_STRATEGIES = ("allreduce", "diloco", "streaming_diloco", "asp")
@@ -204,7 +191,6 @@ def generate() -> dict[str, str]:
     described: set[tuple[str, str]] = set()
     pages = {page.name: list(_api_page(page, described)) for page in PAGES}
     pages |= {"index": list(_index()), "commands": list(_commands()), "errors": list(_errors())}
-    pages["kept-names"] = list(_kept_names())
     return {f"{name}.md": "\n\n".join(filter(None, (_NOTICE, *blocks))) + "\n" for name, blocks in pages.items()}
 
 
@@ -218,7 +204,6 @@ def _index() -> Iterator[str]:
         ("[Environment variables](environment-variables.md)", "every `STRETTO_*` variable"),
         ("[Errors](errors.md)", "exceptions and exit codes"),
     ]
-    rows.append(("[Kept names](kept-names.md)", "names that only earlier programs need"))
     yield _table(("page", "contents"), rows)
     yield "## Public modules"
     modules = {"stretto.errors": ["[Errors](errors.md)"]}
@@ -226,17 +211,6 @@ def _index() -> Iterator[str]:
         for module in page.modules:
             modules.setdefault(module, []).append(f"[{page.title}]({page.name}.md)")
     yield _table(("module", "page"), [(f"`{module}`", "; ".join(links)) for module, links in sorted(modules.items())])
-
-
-def _kept_names() -> Iterator[str]:
-    yield "# Kept names"
-    yield _fill(
-        "Earlier versions documented these names. They keep working as they did, but new programs do not need them. "
-        "Methods and arguments that are added to them are not public."
-    )
-    for module, names in KEPT.items():
-        yield f"## `{module}`"
-        yield _fill(", ".join(f"`{name}`" for name in names.split()))
 
 
 @cache
@@ -270,7 +244,6 @@ def _api_page(page: Page, described: set[tuple[str, str]]) -> Iterator[str]:
     yield page.overview()
     for module in page.modules:
         names = {name: one for name, one in _public_names(module).items() if (one.path, name) not in described}
-        names = {name: one for name, one in names.items() if name not in KEPT.get(module, "").split()}
         names = {name: one for name, one in names.items() if _registered(one)[0] or not page.only_parts}
         if names:
             yield f"## `{module}`"

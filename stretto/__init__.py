@@ -10,11 +10,8 @@ Public names are imported on first use, so that the command line starts without 
 
 from __future__ import annotations
 
-import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
-
-from stretto.core.former_modules import FormerModules
 
 if TYPE_CHECKING:
     __version__: str
@@ -62,10 +59,6 @@ __all__ = [
     "ssp",
     "streaming_diloco",
 ]
-
-sys.meta_path.insert(
-    0, FormerModules()
-)  # (first, so that a package with two names is not imported a second time from its files)
 
 
 def __getattr__(name: str) -> Any:

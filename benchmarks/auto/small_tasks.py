@@ -20,8 +20,9 @@ from torch.optim import SGD, AdamW, Optimizer
 from benchmarks.auto.ladder import AGENTS
 from benchmarks.local_steps.replicas import _assign, _CodedMean, _Fragment
 from stretto import workloads
-from stretto.core import Strategy, steps_between
+from stretto.core import Strategy
 from stretto.core.registry import parse
+from stretto.core.strategy import steps_between
 from stretto.training.local.pseudo_gradients import _divide
 from stretto.workloads import shakespeare
 from stretto.workloads.base import Split

@@ -474,11 +474,6 @@ class Agent:
         return self._position.world
 
     @property
-    def epoch(self) -> World:
-        """The former name of ``members``. It is not an epoch of the data."""
-        return self.members
-
-    @property
     def rank(self) -> int:
         """The rank of this agent, from 0 to ``size - 1``. Ranks are unique.
 
@@ -659,10 +654,6 @@ class Agent:
         components = self._components
         if not keeps_own_edits(self._state, components.position, components.peers, self._step):
             self._step.synchronize()
-
-    def synchronise(self) -> None:
-        """The former spelling of ``synchronize()``."""
-        self.synchronize()
 
     # Checkpoints
 

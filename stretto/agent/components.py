@@ -37,9 +37,10 @@ from stretto.communicator import Communicator
 from stretto.communicator.channel import Channel
 from stretto.communicator.session import world_of
 from stretto.communicator.session.missed_calls import NOT_SYNCHRONIZED
-from stretto.core import Member, Network, World, name_of
+from stretto.core import Member, Network, World
 from stretto.core.event_log import EventLog
 from stretto.core.logging import logger
+from stretto.core.world import name_of
 from stretto.errors import Disagreement, Diverged, UsageError
 from stretto.launch.endings import Ending, save_ending
 from stretto.membership.next_view import WaitingPlace, waiting_place

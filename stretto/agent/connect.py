@@ -11,10 +11,11 @@ import torch
 
 from stretto.communicator import CommunicatorOptions
 from stretto.communicator.session import world_of
-from stretto.core import FIRST_SERVER, World
+from stretto.core import World
 from stretto.core.linux import usable_cores
 from stretto.core.logging import logger
 from stretto.core.user_messages import report
+from stretto.core.world import FIRST_SERVER
 from stretto.errors import UsageError
 from stretto.launch.environment import LINKS_WITH_GATEWAYS, LINKS_WITH_SERVERS, ProcessIdentity
 from stretto.membership import JoinResult, join_run, load_vote

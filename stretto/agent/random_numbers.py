@@ -27,9 +27,9 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from stretto.core import derive_seed
 from stretto.core.devices import accelerator_in_use
 from stretto.core.logging import logger
+from stretto.core.tensor_info import derive_seed
 from stretto.data import ShardedLoader
 from stretto.data.column_dataset import as_column_dataset
 from stretto.data.shard_tracker import AnyShard

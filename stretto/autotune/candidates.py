@@ -8,8 +8,9 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 from stretto.autotune.progress_model import Gaussian
-from stretto.core import Strategy, steps_between
+from stretto.core import Strategy
 from stretto.core.registry import parse
+from stretto.core.strategy import steps_between
 from stretto.errors import UsageError
 
 MIN_GAIN = 0.1

@@ -14,12 +14,15 @@ from torch import nn
 
 from stretto.agent.metrics import StepMeter
 from stretto.agent.peers import Connected
-from stretto.autotune import Auto, Decision, StepTimes, StrategyForecasts, Tuner, min_steps
+from stretto.autotune import Auto, Decision
+from stretto.autotune.candidates import min_steps
 from stretto.autotune.forecast import shapes_of
 from stretto.autotune.policies import FIRST_ARM
 from stretto.autotune.progress_model import local_steps
 from stretto.autotune.recovery import Recovery
-from stretto.autotune.step_times import Slowdown
+from stretto.autotune.step_times import Slowdown, StepTimes
+from stretto.autotune.strategy_forecasts import StrategyForecasts
+from stretto.autotune.tuner import Tuner
 from stretto.core import Network
 from stretto.monitoring.metrics import ClusterMetrics
 from stretto.training.position import Position

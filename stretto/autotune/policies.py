@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import cache
 from statistics import NormalDist
 from typing import ClassVar, Final
 
 from stretto.autotune.candidates import MIN_GAIN, TrainingPhase, best_index
-from stretto.autotune.ladder import LOCAL_RUNGS, RUNGS, Ladder
-from stretto.core.logging import logger
+from stretto.autotune.ladder import LOCAL_RUNGS, RUNGS
 from stretto.core.registry import register
 from stretto.strategies import streaming_diloco
 
@@ -100,25 +98,3 @@ class Bandit:
         ]
         best = max(range(len(drawn)), key=drawn.__getitem__)
         return best if drawn[best] - drawn[phase.current] > self.worth else phase.current
-
-
-@register("rules", kind="policy")
-def Rules(most: float = 0.25, least: float = 0.05) -> Ladder:
-    """An older name of the ladder, on which agents may wait for ``most`` of the time. ``least`` has no effect."""
-    return Ladder(min(max(most, 0.001), 0.999))
-
-
-@register("learned", kind="policy")
-def learned() -> Ladder:
-    """A policy that no longer exists. Old scripts and checkpoints name it; they get the default policy."""
-    _warn_about_learned()
-    return Ladder()
-
-
-@cache
-def _warn_about_learned() -> None:
-    """Logs the message once in each process."""
-    logger.warning(
-        "auto(policy=learned): the policy 'learned' was removed; using the default policy, 'ladder'. "
-        "For a policy that learns, write auto(bandit)"
-    )

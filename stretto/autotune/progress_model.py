@@ -22,8 +22,9 @@ from functools import lru_cache
 from typing import Any, NamedTuple, TypeAlias
 
 from stretto.codecs import Identity
-from stretto.core import Strategy, steps_between
+from stretto.core import Strategy
 from stretto.core.registry import parse
+from stretto.core.strategy import steps_between
 from stretto.strategies.isotropic_outer import Isotropic
 from stretto.strategies.server_options import ServerOptions
 

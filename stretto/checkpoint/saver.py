@@ -15,14 +15,13 @@ from datetime import datetime
 from functools import cached_property
 from typing import Any, Final
 
-from stretto import checkpoint
 from stretto.checkpoint.background_writer import BackgroundWriter
 from stretto.checkpoint.filesystem import LocalFolder
 from stretto.checkpoint.manifest import OwnStates, Part, create_part
-from stretto.checkpoint.naming import CheckpointName, Keep, is_run_name
+from stretto.checkpoint.naming import CheckpointName, Keep, create_run_name, is_run_name
 from stretto.checkpoint.retries import StoreFailure, retried
 from stretto.checkpoint.run_records import FOLDER_FILE, Lineage, has_origin, lineage_of
-from stretto.checkpoint.state_tree import flatten_on_devices, flatten_with_frozen
+from stretto.checkpoint.state_tree import check_tensors_match, flatten_on_devices, flatten_with_frozen, unflatten
 from stretto.checkpoint.storage import CheckpointStorage
 from stretto.core import random_state
 from stretto.core.redaction import redact
@@ -118,7 +117,7 @@ class Saver:
             self._warn(f"no checkpoint at {self._name} was ever complete: training starts at step 0")
         continues = found.run if found is not None else ""
         newest = max([continues, *(name.run for name in skipped)])
-        run = checkpoint.create_run_name(time.time(), secrets.randbits(32), after=newest, continues=continues)
+        run = create_run_name(time.time(), secrets.randbits(32), after=newest, continues=continues)
         return f"{run} {found or _NO_CHECKPOINT}"
 
     def find_checkpoint(self) -> tuple[CheckpointName | None, dict[CheckpointName, str]]:
@@ -287,14 +286,14 @@ class Saver:
         storage = CheckpointStorage(self._location, warn=self._warn)
         found = storage.open(name)
         try:
-            checkpoint.check_tensors_match(found.metadata, flatten_on_devices(wanted).metadata, under="models")
+            check_tensors_match(found.metadata, flatten_on_devices(wanted).metadata, under="models")
         except DataError as e:
             raise DataError(f"{self._name}/{name}: {e}") from None
         metadata, tensors = storage.shared(found)
         if parts == name.parts and not found.parts[part].is_asynchronous:
             metadata = bytes(found.parts[part].shared)  # (it has this agent's step count and schedulers)
-        shared = checkpoint.unflatten(metadata, tensors)
-        own_states = [checkpoint.unflatten(*storage.own(found, i)) for i in range(part, name.parts, parts)]
+        shared = unflatten(metadata, tensors)
+        own_states = [unflatten(*storage.own(found, i)) for i in range(part, name.parts, parts)]
         self._last_step = name.step
         for own in own_states:
             if not isinstance(own, dict) or not {"random", "codecs", "local"} <= own.keys():

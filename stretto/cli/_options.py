@@ -230,7 +230,7 @@ def canonical_strategy(strategy: str) -> str:
         UsageError: see :func:`stretto.core.registry.parse`.
     """
     import stretto.strategies  # noqa: F401, PLC0415  registers the strategies
-    from stretto.autotune import parse_strategy_or_auto  # noqa: PLC0415
+    from stretto.autotune.auto import parse_strategy_or_auto  # noqa: PLC0415
 
     return str(parse_strategy_or_auto(strategy))
 

@@ -6,7 +6,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from statistics import fmean
 from typing import Final
 
-from stretto.autotune import Auto, parse_strategy_or_auto
+from stretto.autotune import Auto
+from stretto.autotune.auto import parse_strategy_or_auto
 from stretto.cli._output import amount, percent
 from stretto.core import Strategy
 from stretto.core.linux import usable_cores

@@ -17,7 +17,8 @@ import msgspec
 from rich.console import Console
 from rich.table import Table
 
-from stretto.autotune import Auto, parse_strategy_or_auto
+from stretto.autotune import Auto
+from stretto.autotune.auto import parse_strategy_or_auto
 from stretto.cli import _options, _output
 from stretto.cli._live_table import progress_view
 from stretto.cli._networks import link_of

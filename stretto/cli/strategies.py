@@ -197,7 +197,7 @@ def _schedule_text(schedule: Any) -> str:
 
 
 def _staleness(strategy: Strategy) -> str:
-    from stretto.core import AnswersPeers  # noqa: PLC0415
+    from stretto.core.collective import AnswersPeers  # noqa: PLC0415
     from stretto.strategies.server_options import ServerOptions  # noqa: PLC0415
 
     beside, behind, exchange = strategy.beside, strategy.landing.behind, strategy.exchange

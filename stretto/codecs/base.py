@@ -14,7 +14,8 @@ from typing import Any, ClassVar, Literal
 import torch
 from torch import Tensor
 
-from stretto.core import CodecState, Groups, Payload, TensorInfo, derive_seed
+from stretto.core import CodecState, Groups, Payload, TensorInfo
+from stretto.core.tensor_info import derive_seed
 from stretto.errors import DamagedPayload, NonFinite, UsageError
 
 NonFiniteRule = Literal["raise", "pass"]

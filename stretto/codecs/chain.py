@@ -13,8 +13,9 @@ from stretto.codecs.base import BaseCodec
 from stretto.codecs.randomk import RandomK
 from stretto.codecs.scaled import ScaledInt4, ScaledInt8
 from stretto.codecs.sparse import SparseCodec, norm
-from stretto.core import Codec, CodecState, Payload, TensorInfo, derive_seed
+from stretto.core import Codec, CodecState, Payload, TensorInfo
 from stretto.core.registry import parse_or_check, register, register_sum
+from stretto.core.tensor_info import derive_seed
 from stretto.errors import UsageError
 
 

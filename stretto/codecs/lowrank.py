@@ -32,8 +32,9 @@ from torch import Tensor
 
 from stretto.codecs.base import BaseCodec, NonFiniteRule, flat_float32, non_finite_error
 from stretto.codecs.linalg import multiply, orthonormalise
-from stretto.core import CodecState, ParameterInfo, Payload, TensorInfo, derive_seed
+from stretto.core import CodecState, ParameterInfo, Payload, TensorInfo
 from stretto.core.registry import register
+from stretto.core.tensor_info import derive_seed
 from stretto.errors import DamagedPayload, UsageError
 
 

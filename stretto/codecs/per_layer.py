@@ -13,19 +13,10 @@ from torch import Tensor
 from stretto.codecs.base import BaseCodec, expect_one_tensor
 from stretto.codecs.identity import Identity
 from stretto.codecs.integers import Int8
-from stretto.core import (
-    Codec,
-    CodecState,
-    Groups,
-    ParameterInfo,
-    Payload,
-    TensorInfo,
-    check_layers,
-    derive_seed,
-    parse_per_layer,
-    value_for,
-)
+from stretto.core import Codec, CodecState, Groups, ParameterInfo, Payload, TensorInfo
+from stretto.core.per_layer import check_layers, parse_per_layer, value_for
 from stretto.core.registry import parse_or_check, register
+from stretto.core.tensor_info import derive_seed
 from stretto.errors import UsageError
 
 

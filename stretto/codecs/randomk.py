@@ -15,8 +15,9 @@ from torch import Tensor
 from stretto.codecs.base import non_finite_error
 from stretto.codecs.indices import StratifiedSample, stratified_sample
 from stretto.codecs.sparse import Selection, SparseCodec, all_finite, check_fraction, count_of_fraction, flat_as, norm
-from stretto.core import CodecState, Payload, TensorInfo, derive_seed
+from stretto.core import CodecState, Payload, TensorInfo
 from stretto.core.registry import register
+from stretto.core.tensor_info import derive_seed
 from stretto.errors import DamagedPayload
 
 

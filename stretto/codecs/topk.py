@@ -45,8 +45,9 @@ from stretto.codecs.sparse import (
     norm,
     split_payload,
 )
-from stretto.core import CodecState, Payload, TensorInfo, derive_seed
+from stretto.core import CodecState, Payload, TensorInfo
 from stretto.core.registry import register
+from stretto.core.tensor_info import derive_seed
 from stretto.errors import DamagedPayload, UsageError
 
 SAMPLE = 16_384

@@ -28,7 +28,8 @@ from torch import Tensor
 from stretto.collectives.topologies.auto import Auto
 from stretto.collectives.topologies.base import Trees
 from stretto.collectives.topologies.ring import Ring
-from stretto.core import Codec, CodecSlot, CodecState, Link, Payload, TensorInfo, Topology, derive_seed
+from stretto.core import Codec, CodecSlot, CodecState, Link, Payload, TensorInfo, Topology
+from stretto.core.tensor_info import derive_seed
 
 SCATTER, GATHER = 0, 1
 _SEED_OF_MEAN: Final = 1

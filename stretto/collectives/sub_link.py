@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from torch import Tensor
 
-from stretto.core import ANY, Link, Message, Network, Payload
-from stretto.core.link import HostMemory
+from stretto.core import Link, Message, Network, Payload
+from stretto.core.link import ANY, HostMemory
 from stretto.errors import UsageError
 
 

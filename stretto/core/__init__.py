@@ -5,47 +5,25 @@ coroutines, so the same code runs on sockets and in the simulator.
 """
 
 from stretto.core.codec import Codec, CodecState, Groups
-from stretto.core.collective import AnswersPeers, CodecSlot, Collective, HasOuterSteps, PeerAveraging
-from stretto.core.link import ANY, AddsArrivals, HasAllReduce, Link, Message, Network, Payload
-from stretto.core.per_layer import ByLayer, check_layers, parse_per_layer, value_for
-from stretto.core.strategy import (
-    OuterOptimizer,
-    PeerAveragingPlan,
-    Schedule,
-    Signal,
-    Strategy,
-    WeightUpdate,
-    steps_between,
-)
-from stretto.core.tensor_info import LayerRole, ParameterInfo, TensorInfo, derive_seed
+from stretto.core.collective import CodecSlot, Collective, PeerAveraging
+from stretto.core.link import Link, Message, Network, Payload
+from stretto.core.strategy import OuterOptimizer, PeerAveragingPlan, Schedule, Signal, Strategy, WeightUpdate
+from stretto.core.tensor_info import LayerRole, ParameterInfo, TensorInfo
 from stretto.core.topology import ReductionTrees, Role, Topology
-from stretto.core.world import FIRST_SERVER, UNNAMED, Member, World, name_of
+from stretto.core.world import Member, World
 
-Epoch = World
-"""The former name of :class:`World`."""
-Named = ParameterInfo
-"""The former name of :class:`ParameterInfo`."""
+Named = ParameterInfo  # (an example in the manual of 0.4.0 imports it)
 
 __all__ = [
-    "ANY",
-    "FIRST_SERVER",
-    "UNNAMED",
-    "AddsArrivals",
-    "AnswersPeers",
-    "ByLayer",
     "Codec",
     "CodecSlot",
     "CodecState",
     "Collective",
-    "Epoch",
     "Groups",
-    "HasAllReduce",
-    "HasOuterSteps",
     "LayerRole",
     "Link",
     "Member",
     "Message",
-    "Named",
     "Network",
     "OuterOptimizer",
     "ParameterInfo",
@@ -61,10 +39,4 @@ __all__ = [
     "Topology",
     "WeightUpdate",
     "World",
-    "check_layers",
-    "derive_seed",
-    "name_of",
-    "parse_per_layer",
-    "steps_between",
-    "value_for",
 ]

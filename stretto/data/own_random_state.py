@@ -14,7 +14,8 @@ from zlib import crc32
 import numpy as np
 import torch
 
-from stretto.core import derive_seed, random_state
+from stretto.core import random_state
+from stretto.core.tensor_info import derive_seed
 
 _MAX_DEPTH: Final = 3
 """How deep samplers may be nested for their generators to be found."""

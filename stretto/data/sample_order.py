@@ -16,7 +16,7 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
-from stretto.core import derive_seed
+from stretto.core.tensor_info import derive_seed
 from stretto.data.assignment import Ranges
 from stretto.data.data_checksum import data_checksum
 from stretto.data.loader_options import LoaderOptions, length_of

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from stretto.core import derive_seed
+from stretto.core.tensor_info import derive_seed
 from stretto.core.torch_internals import tree_map
 from stretto.data.assignment import Ranges
 from stretto.data.column_dataset import ColumnDataset, as_column_dataset

@@ -9,7 +9,10 @@ import time
 
 import msgspec
 
-from stretto.checkpoint import CheckpointStorage, create_part, create_run_name, flatten, unflatten
+from stretto.checkpoint import CheckpointStorage, unflatten
+from stretto.checkpoint.manifest import create_part
+from stretto.checkpoint.naming import create_run_name
+from stretto.checkpoint.state_tree import flatten
 from stretto.core.decoding import decode_json
 from stretto.core.logging import logger
 from stretto.errors import DataError

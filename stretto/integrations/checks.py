@@ -8,7 +8,8 @@ from typing import Any
 from torch import nn
 
 from stretto.agent.agent import Agent
-from stretto.autotune import Auto, parse_strategy_or_auto
+from stretto.autotune import Auto
+from stretto.autotune.auto import parse_strategy_or_auto
 from stretto.core import Strategy
 from stretto.errors import UsageError
 from stretto.strategies.server_options import ServerOptions

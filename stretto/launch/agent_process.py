@@ -13,7 +13,7 @@ from enum import Enum
 from pathlib import Path
 from typing import Final
 
-from stretto.core import FIRST_SERVER
+from stretto.core.world import FIRST_SERVER
 from stretto.errors import ActingFailed, NetworkError
 from stretto.launch.endings import Ending, OpenFailure, load_ending
 from stretto.launch.output import HeldTraceback, Pipe

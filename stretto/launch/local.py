@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from stretto.core import FIRST_SERVER
 from stretto.core.redaction import redact
+from stretto.core.world import FIRST_SERVER
 from stretto.errors import UsageError
 from stretto.launch.agent_process import RestartPolicy
 from stretto.launch.cluster_file import Cluster, Host, Machine

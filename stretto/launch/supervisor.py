@@ -34,10 +34,10 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final, Self
 
-from stretto.core import FIRST_SERVER, name_of
 from stretto.core.linux import handles_signal
 from stretto.core.user_messages import ModelLost, TrainingWaits
 from stretto.core.words import Words
+from stretto.core.world import FIRST_SERVER, name_of
 from stretto.errors import DataError, NetworkError, ScriptFailed, TurnedAway
 from stretto.launch.agent_process import AgentProcess, Outcome, ProcessRun, RestartPolicy
 from stretto.launch.endings import UNSAVED, OpenFailure, save_ending, unfinished_first_agent

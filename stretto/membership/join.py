@@ -13,9 +13,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from stretto.core import FIRST_SERVER
 from stretto.core.user_messages import UserMessage, WaitingToStart
 from stretto.core.words import own_words
+from stretto.core.world import FIRST_SERVER
 from stretto.errors import NetworkError, PeerLost, ProtocolError, Refused, UsageError
 from stretto.membership.connection import Credentials
 from stretto.membership.coordinator import new_uid

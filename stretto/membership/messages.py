@@ -15,8 +15,8 @@ from typing import Annotated, Final, TypeAlias
 import msgspec
 from msgspec import Meta, Struct, field
 
-from stretto.core import FIRST_SERVER
 from stretto.core.world import COORDINATOR_LABEL as COORDINATOR_LABEL
+from stretto.core.world import FIRST_SERVER
 from stretto.errors import ProtocolError
 
 MAX_MESSAGE_BYTES: Final = 1 << 23

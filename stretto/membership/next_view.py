@@ -7,8 +7,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from stretto.core import FIRST_SERVER, Network
+from stretto.core import Network
 from stretto.core.words import Words
+from stretto.core.world import FIRST_SERVER
 from stretto.membership.interrupted_round import can_join, compatible_reports, join_round
 from stretto.membership.messages import STORE_UID, Participant, Report, View
 

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from stretto.core import FIRST_SERVER
 from stretto.core.words import own_words
+from stretto.core.world import FIRST_SERVER
 from stretto.membership.messages import COORDINATOR_LABEL, UNASSIGNED_LABEL, Hello, Participant
 
 

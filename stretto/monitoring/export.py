@@ -13,9 +13,9 @@ from typing import Any
 
 import msgspec
 
-from stretto.core import name_of
 from stretto.core.optional_packages import needs_packages
 from stretto.core.redaction import redact
+from stretto.core.world import name_of
 from stretto.errors import NetworkError, UsageError
 from stretto.monitoring.events import Log, Pulse, Switch, parse_event
 from stretto.monitoring.snapshot import Snapshot

@@ -11,9 +11,10 @@ from torch import Tensor
 
 from stretto.codecs import Identity
 from stretto.codecs.metered import CodecMeter, MeteredCodec
-from stretto.core import Codec, Payload, Strategy, TensorInfo, derive_seed
+from stretto.core import Codec, Payload, Strategy, TensorInfo
 from stretto.core.registry import parse
 from stretto.core.round import BucketLayout
+from stretto.core.tensor_info import derive_seed
 from stretto.errors import UsageError
 from stretto.parameter_server.client import Client
 from stretto.parameter_server.partition import PartitionState

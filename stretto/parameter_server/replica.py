@@ -16,7 +16,8 @@ from torch import Tensor
 
 from stretto.checkpoint import packing
 from stretto.codecs.identity import Identity
-from stretto.core import ANY, Codec, CodecState, Link, Payload, TensorInfo
+from stretto.core import Codec, CodecState, Link, Payload, TensorInfo
+from stretto.core.link import ANY
 from stretto.errors import ProtocolError
 from stretto.parameter_server.messages import (
     ALL_VALUES,

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 
 from stretto.agent.agent import Agent
-from stretto.autotune import parse_strategy_or_auto
+from stretto.autotune.auto import parse_strategy_or_auto
 from stretto.codecs import Identity
 from stretto.core import Strategy
 from stretto.errors import UsageError

@@ -11,7 +11,8 @@ from functools import partial
 import torch
 
 from stretto.codecs import Identity
-from stretto.core import FIRST_SERVER, Strategy
+from stretto.core import Strategy
+from stretto.core.world import FIRST_SERVER
 from stretto.errors import RunLost
 from stretto.membership.messages import COORDINATOR_LABEL, Leave, Message, Vote
 from stretto.membership.paxos import majority

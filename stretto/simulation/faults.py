@@ -6,7 +6,7 @@ import random
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
-from stretto.core import FIRST_SERVER
+from stretto.core.world import FIRST_SERVER
 from stretto.errors import UnknownName
 from stretto.membership.messages import COORDINATOR_LABEL
 

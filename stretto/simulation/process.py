@@ -16,7 +16,8 @@ import torch
 from torch import Tensor
 
 from stretto.communicator.session import MembershipHandler
-from stretto.core import FIRST_SERVER, Link, Network, Strategy, World
+from stretto.core import Link, Network, Strategy, World
+from stretto.core.world import FIRST_SERVER
 from stretto.errors import RunLost
 from stretto.membership import MembershipStateMachine, View, Vote
 from stretto.membership.effects import (

@@ -30,8 +30,9 @@ from typing import Any, ClassVar
 from torch import Tensor
 
 from stretto.codecs.identity import Identity
-from stretto.core import Codec, CodecSlot, Link, Payload, PeerAveragingPlan, Strategy, derive_seed
+from stretto.core import Codec, CodecSlot, Link, Payload, PeerAveragingPlan, Strategy
 from stretto.core.registry import call_text, parse_or_check, register
+from stretto.core.tensor_info import derive_seed
 from stretto.strategies.peer_averaging import (
     check_decodable_alone,
     encode_decode,

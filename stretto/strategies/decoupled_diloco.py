@@ -45,8 +45,9 @@ from torch import Tensor
 from stretto.codecs.identity import Identity
 from stretto.collectives.reduce_scatter import OwnedShard, shards_of
 from stretto.collectives.topologies.ring import Ring
-from stretto.core import Codec, CodecSlot, Link, PeerAveragingPlan, Strategy, TensorInfo, derive_seed
+from stretto.core import Codec, CodecSlot, Link, PeerAveragingPlan, Strategy, TensorInfo
 from stretto.core.registry import call_text, parse_or_check, register
+from stretto.core.tensor_info import derive_seed
 from stretto.errors import UsageError
 from stretto.strategies.outer_optimizers import Nesterov
 from stretto.strategies.peer_averaging import (

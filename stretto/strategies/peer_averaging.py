@@ -16,7 +16,8 @@ from torch import Tensor
 from stretto.codecs.identity import Identity
 from stretto.collectives.allreduce import AllReduce
 from stretto.collectives.topologies.auto import Auto
-from stretto.core import ANY, Codec, CodecState, Link, Message, Payload, PeerAveragingPlan, Strategy, TensorInfo
+from stretto.core import Codec, CodecState, Link, Message, Payload, PeerAveragingPlan, Strategy, TensorInfo
+from stretto.core.link import ANY
 from stretto.errors import ProtocolError, UsageError
 from stretto.strategies.outer_optimizers import Mean
 from stretto.strategies.schedules import SamplesOnly

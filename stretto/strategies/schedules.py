@@ -11,7 +11,8 @@ from functools import lru_cache
 from itertools import count
 from typing import Any, ClassVar, Final
 
-from stretto.core import ParameterInfo, Schedule, Strategy, check_layers, parse_per_layer, value_for
+from stretto.core import ParameterInfo, Schedule, Strategy
+from stretto.core.per_layer import check_layers, parse_per_layer, value_for
 from stretto.core.registry import register
 from stretto.errors import UsageError
 

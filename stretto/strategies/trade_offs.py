@@ -6,7 +6,8 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from stretto.codecs import Identity
-from stretto.core import Codec, PeerAveragingPlan, Schedule, Strategy, steps_between
+from stretto.core import Codec, PeerAveragingPlan, Schedule, Strategy
+from stretto.core.strategy import steps_between
 from stretto.strategies.decoupled_diloco import Quorum
 from stretto.strategies.easgd import Elastic
 from stretto.strategies.hierarchical_local_sgd import HostMean

@@ -12,11 +12,8 @@ agents have, and that are not trained, are part of the training state. So if the
 continues to read where the last sent messages end.
 """
 
-from stretto.streams.addresses import open_source
 from stretto.streams.loader import MessageLoader
 from stretto.streams.screening import MessageCounts
-from stretto.streams.shard import MessageShard
 from stretto.streams.source import MessageSource, Start
-from stretto.streams.stream import MessageStream
 
-__all__ = ["MessageCounts", "MessageLoader", "MessageShard", "MessageSource", "MessageStream", "Start", "open_source"]
+__all__ = ["MessageCounts", "MessageLoader", "MessageSource", "Start"]

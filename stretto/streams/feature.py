@@ -13,7 +13,9 @@ import torch
 from stretto.agent.components import AgentComponents
 from stretto.agent.loaders import ShardRequest
 from stretto.data import describe_loader
-from stretto.streams import MessageLoader, MessageShard, MessageStream
+from stretto.streams import MessageLoader
+from stretto.streams.shard import MessageShard
+from stretto.streams.stream import MessageStream
 from stretto.training.buckets.bucket import Requests
 from stretto.training.peers import MAX_BYTES, Peers
 from stretto.training.position import Position

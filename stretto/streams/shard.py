@@ -80,7 +80,7 @@ _NO_GROUP: Final = NoGroup()
 
 
 class MessageShard(Shard):
-    """One agent's batches of a :class:`~stretto.streams.MessageStream`.
+    """One agent's batches of a :class:`~stretto.streams.stream.MessageStream`.
 
     Args:
         dataset: The loader's options, with the stream as dataset.

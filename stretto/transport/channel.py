@@ -18,8 +18,8 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
-from stretto.core import ANY, Message, Network, Payload
-from stretto.core.link import HostMemory
+from stretto.core import Message, Network, Payload
+from stretto.core.link import ANY, HostMemory
 from stretto.errors import PeerLost, ProtocolError
 from stretto.transport import framing
 from stretto.transport.connection import BaseConnection

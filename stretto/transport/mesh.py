@@ -12,7 +12,8 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable
 
-from stretto.core import ANY, Network, World
+from stretto.core import Network, World
+from stretto.core.link import ANY
 from stretto.errors import PeerLost, ProtocolError, UsageError
 from stretto.transport import framing
 from stretto.transport.channel import Channel
@@ -185,7 +186,7 @@ class Mesh:
     def peer_error(self, uid: int, among: int = 0) -> PeerLost | None:
         """Return the error by which ``uid`` was lost, or None.
 
-        For :data:`stretto.core.ANY`, return an error only if all other processes of the first ``among`` ranks are lost.
+        For :data:`ANY`, return an error only if all other processes of the first ``among`` ranks are lost.
         """
         if uid != ANY:
             return self._lost_peers.get(uid)

@@ -15,7 +15,7 @@ class PendingReceive(Future):
     """A receive that waits for its message.
 
     Attributes:
-        key: the sender's uid (or :data:`stretto.core.ANY`) and the tag.
+        key: the sender's uid (or :data:`ANY`) and the tag.
         into: the tensor to be filled, if the receive names one.
     """
 

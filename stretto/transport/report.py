@@ -44,8 +44,3 @@ class Report:
     staleness: dict[int, int] = field(default_factory=dict)
     retransmitted: int = 0
     peers: tuple[PeerStats, ...] = ()
-
-    @property
-    def courier_cpu(self) -> float:
-        """The former name of ``communicator_cpu``."""
-        return self.communicator_cpu

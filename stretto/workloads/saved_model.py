@@ -14,7 +14,8 @@ from typing import Any, Final
 import msgspec
 from torch import Tensor, nn
 
-from stretto.checkpoint import Checkpoint, CheckpointStorage, tensor_entries, unflatten
+from stretto.checkpoint import Checkpoint, CheckpointStorage, unflatten
+from stretto.checkpoint.state_tree import tensor_entries
 from stretto.checkpoint.tensor_file import read_tensors, write_tensors
 from stretto.core.decoding import decode_json
 from stretto.core.logging import logger

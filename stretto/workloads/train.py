@@ -16,9 +16,10 @@ import msgspec
 import torch
 from torch import Tensor, nn
 
-from stretto.autotune import parse_strategy_or_auto
-from stretto.core import Strategy, derive_seed
+from stretto.autotune.auto import parse_strategy_or_auto
+from stretto.core import Strategy
 from stretto.core.devices import CPU
+from stretto.core.tensor_info import derive_seed
 from stretto.strategies.server_options import ServerOptions
 from stretto.workloads import learning_rate
 from stretto.workloads import saved_model as saved_models

@@ -51,7 +51,7 @@ def log_samples(agent: Agent, loader: ShardedLoader) -> ShardedLoader:
     commit = shard.commit
 
     def commit_and_record(contributors: Any = None, *, keep_pending: int = 0) -> None:
-        labels = [m.label for m in agent.epoch.members if contributors is None or m.uid in contributors]
+        labels = [m.label for m in agent.members.members if contributors is None or m.uid in contributors]
         agent.event_log.event("trained", step=agent.steps - 1, by=labels)
         commit(contributors, keep_pending=keep_pending)
 
@@ -87,7 +87,7 @@ def train(
         "weights": weights(net),
         "proof": shard.proof(),
         "steps": agent.steps,
-        "labels": list(agent.epoch.labels),
+        "labels": list(agent.members.labels),
     }
 
 

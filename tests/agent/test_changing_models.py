@@ -183,8 +183,8 @@ def stay(agent: Agent, life: int, stop: str, strategy: str, change: str) -> Any:
         if agent.mean(float(Path(stop).exists())) > 0:
             break
         time.sleep(0.03)
-    agent.synchronise()
-    return {"digest": agent.digest(), "ledger": batches.proof(), "labels": list(agent.epoch.labels)}
+    agent.synchronize()
+    return {"digest": agent.digest(), "ledger": batches.proof(), "labels": list(agent.members.labels)}
 
 
 @pytest.mark.proof
@@ -222,7 +222,7 @@ def replace_optimizer(agent: Agent, strategy: str) -> Any:
         functional.mse_loss(net(x), y).backward()
         optimizer.step()
         optimizer.zero_grad()
-    agent.synchronise()
+    agent.synchronize()
     return agent.digest(), flat_weights(net), optimizer in agent._state.stateful
 
 

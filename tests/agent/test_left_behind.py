@@ -21,7 +21,7 @@ from torch.nn import functional
 
 from stretto.agent import join as joining
 from stretto.agent.agent import Agent
-from stretto.core import steps_between
+from stretto.core.strategy import steps_between
 from stretto.errors import TurnedAway, UsageError
 from stretto.membership.join import RunIsOver
 

@@ -53,10 +53,3 @@ def test_no_other_package_uses_a_private_part_of_an_agent() -> None:
         if isinstance(node, ast.Attribute) and node.attr in private and ast.unparse(node.value).endswith("agent")
     ]
     assert "_components" in private and used == []
-
-
-def test_the_former_names_still_work() -> None:
-    with Agent() as agent:
-        agent.synchronise()
-        assert agent.epoch is agent.members
-        assert agent.report().courier_cpu == agent.report().communicator_cpu

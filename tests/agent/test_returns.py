@@ -67,7 +67,7 @@ def train_gan(agent: Agent, life: int, stop: str) -> dict[str, Any]:
         if agent.mean(float(Path(stop).exists())) > 0:
             break
         time.sleep(0.03)
-    return {"digest": agent.digest(), "ledger": shard.proof(), "labels": list(agent.epoch.labels)}
+    return {"digest": agent.digest(), "ledger": shard.proof(), "labels": list(agent.members.labels)}
 
 
 @pytest.mark.proof

@@ -34,7 +34,7 @@ def train(agent: Agent, strategy: str, file: Path, *, resume: bool, stop: int = 
         optimizer.zero_grad()
         seen += number.tolist()
         if agent.steps == stop:
-            agent.synchronise()
+            agent.synchronize()
             if agent.rank == 0:
                 torch.save({"model": model.state_dict(), "agent": agent.state_dict()}, file)
             agent.mean(0.0)

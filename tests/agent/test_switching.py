@@ -95,7 +95,7 @@ def train_with_constant_gradients(agent: Agent, before: str, after: str) -> Any:
         optimizer.zero_grad()
         if step == 4 and agent.rank == 1:
             agent.switch(after)
-    agent.synchronise()
+    agent.synchronize()
     return weights(net)
 
 
@@ -230,11 +230,11 @@ def stay(agent: Agent, life: int, stop: str, before: str, after: str, dies: str 
         if agent.mean(float(Path(stop).exists())) > 0:
             break
         time.sleep(0.03)
-    agent.synchronise()
+    agent.synchronize()
     return {
         "digest": agent.digest(),
         "ledger": shard.proof(),
-        "labels": list(agent.epoch.labels),
+        "labels": list(agent.members.labels),
         "strategy": str(agent.strategy),
     }
 

@@ -20,11 +20,13 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Final
 
-from stretto.autotune import Auto, Decision, Tuner, min_steps
+from stretto.autotune import Auto, Decision
+from stretto.autotune.candidates import min_steps
 from stretto.autotune.forecast import Situation, forecast
 from stretto.autotune.forecast_reviews import MIN_SECONDS_PER_REVIEW_SECOND
 from stretto.autotune.progress_model import extra_samples, lag_after, local_steps, prior_of
 from stretto.autotune.review_cost import review_seconds
+from stretto.autotune.tuner import Tuner
 from stretto.core import ParameterInfo, Strategy
 from stretto.core.registry import parse
 from stretto.monitoring.metrics import AgentMetrics, ClusterMetrics, LinkMetrics, LossTrend

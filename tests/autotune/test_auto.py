@@ -58,7 +58,7 @@ def train(agent: Agent, strategy: str, steps: int = 60, place: str = "", hasty: 
         optimizer.zero_grad()
         if shard.batches_drawn >= steps:
             break
-    agent.synchronise()
+    agent.synchronize()
     return {"digest": agent.digest(), "used": list(dict.fromkeys(used)), "proof": shard.proof()}
 
 
@@ -120,14 +120,14 @@ def learn(agent: Agent, life: int, stop: str, strategy: str) -> dict[str, Any]:
         if agent.mean(float(Path(stop).exists())) > 0:
             break
         time.sleep(0.03)
-    agent.synchronise()
+    agent.synchronize()
     assert agent._state.switch_request.chooser is not None
     return {
         "digest": agent.digest(),
         "learned": agent._state.switch_request.chooser.state(),
         "strategy": str(agent.strategy),
         "ledger": shard.proof(),
-        "labels": list(agent.epoch.labels),
+        "labels": list(agent.members.labels),
     }
 
 

@@ -11,11 +11,13 @@ from statistics import pstdev
 import pytest
 
 from benchmarks.auto.virtual_time import PHASE, Clock, Learner, Meter
-from stretto.autotune import Auto, Decision, StrategyForecasts, Tuner
+from stretto.autotune import Auto, Decision
 from stretto.autotune.policies import ARMS, FIRST_ARM
 from stretto.autotune.progress_model import Gaussian, GaussianEstimate
 from stretto.autotune.recovery import Recovery
 from stretto.autotune.step_times import Slowdown
+from stretto.autotune.strategy_forecasts import StrategyForecasts
+from stretto.autotune.tuner import Tuner
 from stretto.core import Network, ParameterInfo
 from stretto.monitoring.metrics import AgentMetrics, ClusterMetrics, LinkMetrics, LossTrend
 from stretto.transport.report import Report

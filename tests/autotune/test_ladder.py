@@ -10,9 +10,11 @@ import pytest
 
 from benchmarks.auto.ladder import simulate
 from stretto.agent.agent import Agent
-from stretto.autotune import Auto, Decision, Ladder, Tuner, parse_strategy_or_auto
+from stretto.autotune import Auto, Decision, Ladder
+from stretto.autotune.auto import parse_strategy_or_auto
 from stretto.autotune.ladder import LOCAL_RUNGS, RUNGS, LadderTuner, Rung, interval_for
 from stretto.autotune.pace import Pace, PaceMeter
+from stretto.autotune.tuner import Tuner
 from stretto.core import Network, ParameterInfo
 from stretto.core.linux import free_memory
 from stretto.errors import UsageError
@@ -182,8 +184,6 @@ def test_long_waiting_brings_the_review_forward() -> None:
 def test_the_ladder_is_the_default_and_other_policies_keep_their_strategies() -> None:
     assert Auto().strategies == RUNGS and str(Auto().without_servers()) == "auto"
     assert Auto("greedy").strategies[-1] == "asp" and "asp" not in Auto("greedy").without_servers().strategies
-    assert parse_strategy_or_auto("auto(rules(most=0.2, least=0.1))") == Auto(Ladder(0.2))
-    assert parse_strategy_or_auto("auto(rules(1.0))") == Auto(Ladder(0.999))
     with pytest.raises(UsageError, match="share of the time"):
         parse_strategy_or_auto("auto(ladder(10))")
 

@@ -17,21 +17,15 @@ import pytest
 from simulated_trainings import Training, random_trainings, simulate
 
 from stretto.agent.metrics import StepMeter
-from stretto.autotune import (
-    Auto,
-    Decision,
-    StepTimes,
-    StrategyForecasts,
-    TrainingPhase,
-    TrialBudget,
-    Tuner,
-    parse_strategy_or_auto,
-    policies,
-)
+from stretto.autotune import Auto, Decision
+from stretto.autotune.auto import parse_strategy_or_auto
 from stretto.autotune.auto_strategy import AutoStrategy
-from stretto.autotune.budget import regret
-from stretto.autotune.candidates import Candidate
+from stretto.autotune.budget import TrialBudget, regret
+from stretto.autotune.candidates import Candidate, TrainingPhase
 from stretto.autotune.progress_model import Gaussian, GaussianEstimate, extra_samples, extra_samples_of_interval
+from stretto.autotune.step_times import StepTimes
+from stretto.autotune.strategy_forecasts import StrategyForecasts
+from stretto.autotune.tuner import Tuner
 from stretto.core import Network, ParameterInfo
 from stretto.core.registry import register
 from stretto.monitoring.metrics import AgentMetrics, ClusterMetrics, LinkMetrics, LossTrend, numbers_per_agent
@@ -175,17 +169,9 @@ def test_waiting_for_the_synchronization_of_a_review_does_not_count(monkeypatch:
 
 def test_auto_is_parsed_like_a_strategy() -> None:
     assert str(parse_strategy_or_auto("auto")) == "auto" and str(parse_strategy_or_auto("allreduce")) == "allreduce"
-    auto = parse_strategy_or_auto("auto(rules, among='allreduce; local_sgd(4)')")
+    auto = parse_strategy_or_auto("auto(ladder, among='allreduce; local_sgd(4)')")
     assert isinstance(auto, Auto) and auto.strategies == ("allreduce", "local_sgd(4)")
     assert parse_strategy_or_auto(str(auto)) == auto
-
-
-@pytest.mark.parametrize("text", ["auto(learned)", "auto(policy=learned)"])
-def test_the_removed_policy_learned_means_the_default_policy(text: str, capsys: pytest.CaptureFixture[str]) -> None:
-    policies._warn_about_learned.cache_clear()
-    assert parse_strategy_or_auto(text) == parse_strategy_or_auto(text) == Auto()
-    message = capsys.readouterr().err
-    assert message.startswith("stretto: ") and message.count("\n") == 1 and "'learned' was removed" in message
 
 
 SPEEDS = {"allreduce": 100.0, "local_sgd(8)": 400.0, "diloco(32, codec=int4)": 500.0}

@@ -11,7 +11,10 @@ import fsspec
 import torch
 from fsspec.implementations.memory import MemoryFileSystem
 
-from stretto.checkpoint import CheckpointStorage, FlatState, Part, create_part, create_run_name, flatten
+from stretto.checkpoint import CheckpointStorage
+from stretto.checkpoint.manifest import Part, create_part
+from stretto.checkpoint.naming import create_run_name
+from stretto.checkpoint.state_tree import FlatState, flatten
 
 RUN = create_run_name(1_800_000_000.0, 7)
 LATER = create_run_name(1_800_000_001.0, 3)

@@ -10,16 +10,11 @@ import pytest
 import torch
 from places import RUN, Messages, Unreliable, opened, part_of
 
-from stretto.checkpoint import (
-    BackgroundWriter,
-    CheckpointName,
-    CheckpointStorage,
-    Keep,
-    Part,
-    create_part,
-    flatten,
-    unflatten,
-)
+from stretto.checkpoint import CheckpointStorage, Keep, unflatten
+from stretto.checkpoint.background_writer import BackgroundWriter
+from stretto.checkpoint.manifest import Part, create_part
+from stretto.checkpoint.naming import CheckpointName
+from stretto.checkpoint.state_tree import flatten
 from stretto.errors import DataError
 
 

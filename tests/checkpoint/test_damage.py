@@ -14,10 +14,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from places import LATER, RUN, Messages, content_of, counter, damage, opened, own, part_of, shared, write_all
 
-from stretto.checkpoint import CheckpointName, Part, checksum, create_part, flatten, unflatten
+from stretto.checkpoint import unflatten
 from stretto.checkpoint.background_writer import BackgroundWriter
-from stretto.checkpoint.manifest import encode_manifest
+from stretto.checkpoint.manifest import Part, create_part, encode_manifest
+from stretto.checkpoint.naming import CheckpointName
 from stretto.checkpoint.safetensors_file import StoredTensor
+from stretto.checkpoint.state_tree import checksum, flatten
 from stretto.errors import DataError
 
 

@@ -13,16 +13,11 @@ import pytest
 import torch
 from places import RUN, Messages, Unreliable, opened, part_of, shared, write_all
 
-from stretto.checkpoint import (
-    BackgroundWriter,
-    CheckpointName,
-    CheckpointStorage,
-    Keep,
-    Part,
-    checksum,
-    create_part,
-    flatten,
-)
+from stretto.checkpoint import CheckpointStorage, Keep
+from stretto.checkpoint.background_writer import BackgroundWriter
+from stretto.checkpoint.manifest import Part, create_part
+from stretto.checkpoint.naming import CheckpointName
+from stretto.checkpoint.state_tree import checksum, flatten
 from stretto.errors import DataError, UsageError
 
 

@@ -11,9 +11,10 @@ import torch
 from places import RUN
 from torch import Tensor
 
-from stretto.checkpoint import CheckpointStorage, Keep, create_part, flatten, safetensors_file, unflatten
+from stretto.checkpoint import CheckpointStorage, Keep, safetensors_file, unflatten
 from stretto.checkpoint.filesystem import RemoteStore
-from stretto.checkpoint.state_tree import flatten_with_frozen
+from stretto.checkpoint.manifest import create_part
+from stretto.checkpoint.state_tree import flatten, flatten_with_frozen
 from stretto.errors import DataError
 from stretto.hooks.shared.checksum import checksum
 

@@ -10,7 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from places import LATER, RUN, content_of, counter, damage, opened, part_of, shared, write_all
 
-from stretto.checkpoint import CheckpointName, CheckpointStorage, Keep, checksum
+from stretto.checkpoint import CheckpointStorage, Keep
+from stretto.checkpoint.naming import CheckpointName
+from stretto.checkpoint.state_tree import checksum
 from stretto.errors import UsageError
 
 

@@ -48,7 +48,7 @@ def resume(agent: Agent, place: str, strategy: str) -> list[str]:
         ((numbers.mean() - 32) / 4096 * weighted).backward()
         optimizer.step()
         optimizer.zero_grad()
-    agent.synchronise()
+    agent.synchronize()
     return [agent.digest(), loader.proof()]
 
 

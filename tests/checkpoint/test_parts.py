@@ -12,9 +12,12 @@ from hypothesis import strategies as st
 from places import RUN, Messages, content_of, opened, own, part_of, shared, write_all
 from safetensors.torch import load as load_safetensors
 
-from stretto.checkpoint import CheckpointName, checksum, create_part, flatten, unflatten
-from stretto.checkpoint import assign_tensors as spread_over
+from stretto.checkpoint import unflatten
+from stretto.checkpoint.manifest import assign_tensors as spread_over
+from stretto.checkpoint.manifest import create_part
+from stretto.checkpoint.naming import CheckpointName
 from stretto.checkpoint.safetensors_file import CHUNK_BYTES, encode_file
+from stretto.checkpoint.state_tree import checksum, flatten
 from stretto.errors import DataError, UsageError
 
 

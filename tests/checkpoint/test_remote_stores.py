@@ -22,8 +22,11 @@ from places import LATER, RUN, ObjectStore, opened, part_of, write_all
 from support.network_namespaces import run_in_own_network
 from support.stores import ftp_server, s3_server
 
-from stretto.checkpoint import CheckpointName, Keep, checksum, create_part, flatten
+from stretto.checkpoint import Keep
+from stretto.checkpoint.manifest import create_part
+from stretto.checkpoint.naming import CheckpointName
 from stretto.checkpoint.retries import StoreFailure
+from stretto.checkpoint.state_tree import checksum, flatten
 
 
 @pytest.fixture

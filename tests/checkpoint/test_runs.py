@@ -6,7 +6,8 @@ from pathlib import Path
 
 from places import LATER, RUN, Messages, damage, opened, write_all
 
-from stretto.checkpoint import CheckpointName, Keep
+from stretto.checkpoint import Keep
+from stretto.checkpoint.naming import CheckpointName
 from stretto.checkpoint.saver import Saver
 
 

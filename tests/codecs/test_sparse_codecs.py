@@ -16,8 +16,9 @@ from stretto.codecs import Chain, DctTopK, RandomK, Threshold, TopK
 from stretto.codecs.dct_topk import BASIS_BITS, COEFFICIENT_BITS, Tiling, dct_matrix
 from stretto.codecs.indices import BLOCK, IndexSet, decode_indices, encoded_nbytes, stratified_sample
 from stretto.codecs.topk import SAMPLE, estimate_threshold, indices_above
-from stretto.core import Codec, ParameterInfo, TensorInfo, derive_seed
+from stretto.core import Codec, ParameterInfo, TensorInfo
 from stretto.core.registry import parse, parse_or_check
+from stretto.core.tensor_info import derive_seed
 from stretto.errors import DamagedPayload, NonFinite, UsageError
 
 DTYPES = [torch.float32, torch.bfloat16, torch.float16, torch.float64]

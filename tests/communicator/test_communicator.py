@@ -215,7 +215,7 @@ def changes_members_often(agent: Agent) -> list[list[list[int]]]:
     communicator.set_state_provider(GrowingState())  # type: ignore[arg-type]
     for times in (3, 10):
         for _ in range(times):
-            assert communicator.enter_world(agent.epoch, agent.rank) is None
+            assert communicator.enter_world(agent.members, agent.rank) is None
             communicator._connection._handle(RequestSnapshot())
         communicator.statistics()  # the communicator has done what was ordered before
         found.append([shared_memory_of(os.getpid()), shared_memory_of(communicator.pid)])

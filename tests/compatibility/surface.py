@@ -1,6 +1,7 @@
 """The public surface of Stretto as lines of text: names, arguments with their defaults, text forms, commands, options.
 
-``released.txt`` has the lines of all releases, and ``added.txt`` has the other lines of today's surface.
+The names are those of docs/reference. ``released.txt`` has the lines of the last release, and ``added.txt`` has the
+other lines of today's surface.
 
     python tests/compatibility/surface.py    rewrites added.txt
 """
@@ -10,9 +11,8 @@ from __future__ import annotations
 import argparse
 import importlib
 import inspect
-import warnings
+import re
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +25,7 @@ from stretto.errors import StrettoError
 from stretto.launch import torchrun
 
 RELEASED, ADDED = (Path(__file__).with_name(name) for name in ("released.txt", "added.txt"))
+REFERENCE = Path(__file__).parents[2] / "docs" / "reference"
 KINDS_FOR_USERS = "aggregation auto codec federated graph noise outer policy schedule strategy topology"
 MISSING = object()
 
@@ -34,45 +35,31 @@ def read(path: Path) -> set[str]:
 
 
 def today(released: set[str]) -> set[str]:
-    """Return the lines of the released names that still exist, of new names beside them, and of all commands."""
-    named = {line.split()[1] for line in released if line.startswith("name ")}
-    documented = {tuple(line.split()[1:]) for line in released if line.startswith("documented ")}
-    new = {(module, name) for module, name in _neighbors(documented) if f"{module}.{name}" not in named}
+    """Return the lines of what the reference shows and the code has, and of the released texts that still parse."""
     lines = {*_commands("stretto", cli.stretto), *_torchrun_options()}
-    lines |= {line for path in named for line in _named(path)}
-    lines |= {line for module, name in documented | new for line in _documented(module, name)}
+    lines |= {line for module, name in _names() for line in _documented(module, name)}
     return lines | set(_texts(line for line in released if line.startswith("text ")))
 
 
-def _neighbors(documented: set[tuple[str, ...]]) -> Iterator[tuple[str, str]]:
-    """Yield all that these modules export, and the public methods of classes that have a documented method."""
-    for module in {module for module, _ in documented}:
-        yield from ((module, name) for name in getattr(_find(module), "__all__", ()))
-    for module, owner in {(module, name.partition(".")[0]) for module, name in documented if "." in name}:
-        for name, member in inspect.getmembers(_find(f"{module}.{owner}")):
-            is_own = str(getattr(getattr(member, "fget", member), "__module__", "")).startswith("stretto")
-            if is_own and not name.startswith("_"):
-                yield module, f"{owner}.{name}"
-
-
-def _find(path: str) -> Any:
-    """Return what has this dotted name. An attribute goes before a module of the same name."""
-    parent, _, name = path.rpartition(".")
-    with warnings.catch_warnings(), suppress(ImportError):
-        warnings.simplefilter("ignore", DeprecationWarning)  # (of modules that have moved)
-        found = getattr(_find(parent), name, MISSING) if parent else MISSING
-        return importlib.import_module(path) if found is MISSING else found
-    return MISSING
-
-
-def _named(path: str) -> Iterator[str]:
-    if (thing := _find(f"stretto.agent.{path}" if path.startswith("Agent.") else path)) is not MISSING:
-        yield f"name {path}"
-        yield from _arguments(path, thing)
+def _names() -> Iterator[tuple[str, str]]:
+    """Yield the module and the name of each public function, class, method and exception."""
+    yield from (("stretto", name) for name in stretto.__all__)
+    errors = (REFERENCE / "errors.md").read_text(encoding="utf-8")
+    yield from (("stretto.errors", name) for name in re.findall(r"^## `(\w+)`", errors, re.M))
+    for page in REFERENCE.glob("*.md"):
+        for entry in re.split(r"^### ", page.read_text(encoding="utf-8"), flags=re.M):
+            if found := re.match(r"`\w+`\n\n```python\n(?:class |async )?(stretto[\w.]*)\.(\w+)", entry):
+                module, name = found.groups()
+                yield module, name
+                yield from ((module, f"{name}.{member}") for member in re.findall(r"^#### `\w+\.(\w+)`", entry, re.M))
 
 
 def _documented(module: str, name: str) -> Iterator[str]:
-    if (thing := _find(f"{module}.{name}")) is not MISSING:
+    thing: Any = importlib.import_module(module)
+    for part in name.split("."):
+        is_field = part in getattr(thing, "__annotations__", ())
+        thing = getattr(thing, part, None if is_field else MISSING)
+    if thing is not MISSING:
         yield f"documented {module} {name}"
         if not module.startswith("stretto.integrations"):  # (their arguments follow their frameworks)
             yield from _arguments(f"{module}:{name}", thing)

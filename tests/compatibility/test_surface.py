@@ -6,6 +6,7 @@ import pytest
 import surface
 
 import stretto
+from stretto import core
 from stretto.agent import Agent
 
 pytestmark = pytest.mark.slow
@@ -31,6 +32,10 @@ def test_a_removed_method_a_changed_default_and_a_new_name_are_noticed(today, mo
     monkeypatch.setattr(stretto, "__all__", [*stretto.__all__, "new"])
     monkeypatch.setattr(stretto, "new", 1, raising=False)
     changed = surface.today(RELEASED)
-    assert "name Agent.synchronize" in RELEASED - changed
-    assert any(line.startswith("argument stretto.local_sgd(every = ") for line in RELEASED - changed)
+    assert "documented stretto Agent.synchronize" in RELEASED - changed
+    assert any(line.startswith("argument stretto:local_sgd(every = ") for line in RELEASED - changed)
     assert "documented stretto new" in changed - today
+
+
+def test_the_name_that_only_an_example_of_the_released_manual_shows_still_imports():
+    assert core.Named is core.ParameterInfo

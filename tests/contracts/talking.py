@@ -7,7 +7,8 @@ import torch
 from support.link_kinds import KINDS, STREAMS
 from torch import Tensor
 
-from stretto.core import ANY, Link
+from stretto.core import Link
+from stretto.core.link import ANY
 
 every_kind = pytest.mark.parametrize("kind", KINDS)
 every_stream = pytest.mark.parametrize("kind", STREAMS)

@@ -12,7 +12,8 @@ import torch
 from support.link_kinds import AgentResult, raise_first_error, run, run_over
 
 from contracts.talking import MB, arrived, every_kind, every_stream, numbered, vector
-from stretto.core import ANY, Link, Message
+from stretto.core import Link, Message
+from stretto.core.link import ANY
 from stretto.transport import channel
 
 WINDOW = 2 * MB

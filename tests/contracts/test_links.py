@@ -10,7 +10,8 @@ from support.link_kinds import STREAMS, run
 from torch import Tensor
 
 from contracts.talking import MB, arrived, bits, every_kind, numbered, vector
-from stretto.core import ANY, AddsArrivals, Link
+from stretto.core import Link
+from stretto.core.link import ANY, AddsArrivals
 from stretto.errors import ProtocolError
 
 

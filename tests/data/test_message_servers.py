@@ -16,8 +16,8 @@ from support import stores
 from test_message_sources import shard
 
 from stretto.errors import DataError, UsageError
-from stretto.streams import MessageShard
 from stretto.streams.redis_stream import RedisStream
+from stretto.streams.shard import MessageShard
 
 pytestmark = pytest.mark.network
 

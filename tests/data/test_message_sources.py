@@ -20,10 +20,11 @@ import torch
 
 from stretto.data import describe_loader
 from stretto.errors import DataError, UsageError
-from stretto.streams import MessageCounts, MessageShard, MessageStream, files, reader
+from stretto.streams import MessageCounts, files, reader
 from stretto.streams.files import FileLines
 from stretto.streams.findings import common_shape, shape_of
-from stretto.streams.shard import NoGroup
+from stretto.streams.shard import MessageShard, NoGroup
+from stretto.streams.stream import MessageStream
 
 
 class Numbers:

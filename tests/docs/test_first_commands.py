@@ -15,7 +15,7 @@ from support.images import PYTHON, UV, write_program
 from support.ssh_hosts import SshHosts, why_unavailable
 from support.ssh_lab import PATIENCE
 
-from stretto.autotune import parse_strategy_or_auto
+from stretto.autotune.auto import parse_strategy_or_auto
 from stretto.cli import main
 
 ROOT = Path(__file__).parents[2]

@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 import pytest
 
-from stretto.autotune import parse_strategy_or_auto
+from stretto.autotune.auto import parse_strategy_or_auto
 from stretto.cli import stretto
 from stretto.launch import torchrun
 from stretto.launch.local import run_agents

@@ -248,7 +248,7 @@ def test_a_stranger_with_another_secret_does_not_disturb_a_run() -> None:
     """While agents train, strangers knock on every port that they announced."""
 
     def trains_while_others_knock(agent: Agent) -> dict[str, Any]:
-        for member in agent.epoch.members:
+        for member in agent.members.members:
             for address in member.addresses:
                 if address.startswith("127."):
                     host, port = address.rsplit(":", 1)

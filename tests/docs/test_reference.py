@@ -46,9 +46,7 @@ def test_every_public_name_has_an_entry_with_a_description(generator: ModuleType
     described = {path.rpartition(".")[2] for path, start in entries if start != "#"}
     for module in {module for one in generator.PAGES for module in one.modules}:
         public = generator.WITHOUT_ALL.get(module) or importlib.import_module(module).__all__
-        kept = set(generator.KEPT.get(module, "").split())
-        assert kept <= set(public)
-        assert not set(public) - kept - described, f"{module}: add docstrings, and run: make reference"
+        assert not set(public) - described, f"{module}: add docstrings, and run: make reference"
 
 
 @pytest.mark.parametrize(

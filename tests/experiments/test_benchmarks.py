@@ -168,7 +168,7 @@ def test_a_time_limit_ends_the_processes_without_an_error() -> None:
 
 def _mean_of_ranks(group: BenchmarkGroup, options: dict[str, Any]) -> None:
     agent = group.agent("run", "tcp")
-    group.report([agent.mean(float(group.rank)), len(set(agent.epoch.hosts))])
+    group.report([agent.mean(float(group.rank)), len(set(agent.members.hosts))])
     agent.leave()
 
 

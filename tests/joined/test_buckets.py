@@ -18,8 +18,9 @@ from support.launched_scripts import wait_until
 from support.network_namespaces import run_in_own_network
 from support.stores import seaweedfs
 
-from stretto.checkpoint import CheckpointStorage, create_run_name
+from stretto.checkpoint import CheckpointStorage
 from stretto.checkpoint.filesystem import open_file_system
+from stretto.checkpoint.naming import create_run_name
 from stretto.checkpoint.retries import StoreFailure
 from stretto.joined.backup import upkeep
 from stretto.joined.backup.store import BackupStore

@@ -46,7 +46,7 @@ for i, (x, y) in enumerate(shard):
             open(f"{folder}/enough", "w").close()
         if agent.mean(float(os.path.exists(f"{folder}/enough"))) > 0:
             break
-agent.synchronise()
+agent.synchronize()
 print("end", agent.digest(), shard.proof())
 """
 

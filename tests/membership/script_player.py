@@ -7,7 +7,8 @@ from collections import deque
 
 import msgspec
 
-from stretto.core import FIRST_SERVER, Network
+from stretto.core import Network
+from stretto.core.world import FIRST_SERVER
 from stretto.membership.effects import (
     AgentsFinished,
     ContactLeader,

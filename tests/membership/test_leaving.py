@@ -67,7 +67,7 @@ def stop_at(agent: Agent, label: int, step: int, how: str) -> tuple[str, str, li
         net(random_tensor(2, 300, seed=i)).sum().backward()
         optimizer.step()
         optimizer.zero_grad()
-    return "finished", agent.digest(), list(agent.epoch.labels)
+    return "finished", agent.digest(), list(agent.members.labels)
 
 
 @pytest.mark.sampled(1)
@@ -185,13 +185,13 @@ def test_an_unexpected_error_in_a_thread_of_the_communicator_ends_the_agent_with
     def train(agent: Agent) -> list[int]:
         net = nn.Linear(300, 300)
         net, optimizer = agent.prepare(net, torch.optim.SGD(net.parameters(), 0.01))
-        while len(agent.epoch.labels) == 3:
+        while len(agent.members.labels) == 3:
             net(random_tensor(2, 300, seed=0)).sum().backward()
             optimizer.step()
             optimizer.zero_grad()
             if agent.label == 1:
                 now.write_text(str(os.getpid()))
-        return list(agent.epoch.labels)
+        return list(agent.members.labels)
 
     ends = agents(3, train, link=link, keep_errors=True)
     assert ends[::2] == [[0, 2]] * 2

@@ -5,7 +5,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from stretto.communicator.session import views
-from stretto.core import FIRST_SERVER, Member, Network, World
+from stretto.core import Member, Network, World
+from stretto.core.world import FIRST_SERVER
 from stretto.membership.interrupted_round import Resolution, join_round, resolve
 from stretto.membership.messages import COORDINATOR_LABEL, UNASSIGNED_LABEL, Hello, Participant, Report, View
 from stretto.membership.next_view import describe_members, first_view, initial_view, next_view

@@ -60,7 +60,7 @@ def finish(agent: Agent, life: int, strategy: str, dies: dict[str, str], epochs:
         "digest": agent.digest(),
         "proof": shard.proof(),
         "steps": agent.steps,
-        "labels": sorted(agent.epoch.labels),
+        "labels": sorted(agent.members.labels),
     }
 
 
@@ -125,7 +125,7 @@ def stay(agent: Agent, life: int, strategy: str, stop: str) -> dict[str, Any]:
         "once": all(once in proof for proof in proofs),
         "proof": proofs[-1],
         "passes": len(proofs),
-        "labels": sorted(agent.epoch.labels),
+        "labels": sorted(agent.members.labels),
     }
 
 

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 import torch
 
-from stretto.core import FIRST_SERVER, Strategy
+from stretto.core import Strategy
 from stretto.core.registry import parse
+from stretto.core.world import FIRST_SERVER
 from stretto.errors import RunLost
 from stretto.parameter_server.client import Client
 from stretto.parameter_server.consistency import PartitionStore

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 import stretto.strategies  # noqa: F401  registers their names
-from stretto.core import FIRST_SERVER
 from stretto.core.registry import parse
+from stretto.core.world import FIRST_SERVER
 from stretto.simulation import Fault, SimulatedCluster, SimulationOptions, draw_run, run_one, run_seeds
 from stretto.simulation.faults import Kind
 

@@ -33,8 +33,9 @@ from torch import Tensor
 from stretto import strategies
 from stretto.collectives import TaggedLink, check_equal
 from stretto.collectives.graphs.matching import Matching
-from stretto.core import Codec, CodecSlot, Link, TensorInfo, derive_seed
+from stretto.core import Codec, CodecSlot, Link, TensorInfo
 from stretto.core.registry import parse
+from stretto.core.tensor_info import derive_seed
 from stretto.errors import PeerLost, UsageError
 from stretto.strategies.async_gossip import PairwiseAveraging
 from stretto.strategies.easgd import Elastic

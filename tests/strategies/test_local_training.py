@@ -232,7 +232,7 @@ def finish(agent: Agent, life: int, strategy: str, dies: int) -> dict[str, Any]:
         optimizer.zero_grad()
         if (agent.label, life, shard.batches_drawn) == (1, 0, dies):
             kill_this_agent()
-    return {"digest": agent.digest(), "proof": shard.proof(), "labels": list(agent.epoch.labels)}
+    return {"digest": agent.digest(), "proof": shard.proof(), "labels": list(agent.members.labels)}
 
 
 def drawn(run: Run, *labels: int, since: int = 1) -> Counter[int]:
@@ -348,8 +348,8 @@ def stay_undealt(agent: Agent, life: int, stop: str, strategy: str) -> dict[str,
         if agent.mean(float(Path(stop).exists())) > 0:
             break
         time.sleep(0.03)
-    agent.synchronise()
-    return {"digest": agent.digest(), "steps": agent.steps, "labels": sorted(agent.epoch.labels)}
+    agent.synchronize()
+    return {"digest": agent.digest(), "steps": agent.steps, "labels": sorted(agent.members.labels)}
 
 
 @pytest.mark.proof
@@ -425,7 +425,7 @@ def stop_early(agent: Agent, strategy: str, synchronise: bool) -> str:
         if step == 3:
             break
     if synchronise:
-        agent.synchronise()
+        agent.synchronize()
     with redirect_stderr(StringIO()) as printed:
         agent._departure.at_exit()
     return printed.getvalue()

@@ -18,8 +18,9 @@ from torch import Tensor
 
 import stretto.strategies  # noqa: F401  registers their names
 from stretto.collectives import TaggedLink, check_equal
-from stretto.core import Codec, CodecSlot, Link, TensorInfo, derive_seed
+from stretto.core import Codec, CodecSlot, Link, TensorInfo
 from stretto.core.registry import parse
+from stretto.core.tensor_info import derive_seed
 from stretto.errors import PeerLost, UsageError
 from stretto.strategies.decoupled_diloco import Quorum
 from stretto.strategies.outer_optimizers import Nesterov

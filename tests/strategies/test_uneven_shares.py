@@ -24,7 +24,7 @@ def train(agent: Agent, strategy: str, kind: str) -> float:
         optimizer.zero_grad()
         (net.weight * way).sum().backward()
         optimizer.step()
-    agent.synchronise()
+    agent.synchronize()
     return float(net.weight.detach())
 
 

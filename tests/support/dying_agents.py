@@ -94,7 +94,7 @@ def train_until_stopped(
         if agent.mean(float(Path(stop).exists())) > 0:
             break
         time.sleep(0.03)  # (the others need the processor, too)
-    agent.synchronise()
+    agent.synchronize()
     return {
         "digest": agent.digest(),
         "unsaved": net.unsaved.tolist(),
@@ -103,7 +103,7 @@ def train_until_stopped(
         "schedule": [scheduler.last_epoch, scheduler.get_last_lr()],
         "ledger": shard.proof(),
         "steps": agent.steps,
-        "labels": list(agent.epoch.labels),
+        "labels": list(agent.members.labels),
     }
 
 

@@ -14,8 +14,8 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from stretto.core import steps_between
 from stretto.core.registry import parse
+from stretto.core.strategy import steps_between
 from stretto.strategies.outer_step import update_for
 
 STEPS, RATE = 22, 0.1

@@ -54,7 +54,7 @@ def train_agent(agent: Agent, strategy: str, momentum: float, epochs: int) -> di
     return {
         "digests": digests,
         "weights": weights(net),
-        "hosts": list(agent.epoch.hosts),
+        "hosts": list(agent.members.hosts),
         "network": [agent.network.delay, agent.network.rate],
     }
 

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 import torch
 
-from stretto.core import ANY, Link
+from stretto.core import Link
+from stretto.core.link import ANY
 from stretto.errors import PeerLost, ProtocolError, StrettoError, UsageError
 from stretto.transport.simulated import LinkSpec, SimNetwork, Simulator
 

@@ -6,7 +6,7 @@ from itertools import islice
 from typing import Any
 
 from stretto.agent.implicit.frames import peeks_at_one_batch
-from stretto.core import derive_seed
+from stretto.core.tensor_info import derive_seed
 from stretto.data import LoaderOptions, Shard
 from stretto.data.shard_tracker import AnyShard
 from stretto.training.position import Position

@@ -16,8 +16,9 @@ import torch
 from torch import Tensor, nn
 
 from stretto.agent.fingerprint import fingerprint
-from stretto.checkpoint import flatten, packing
+from stretto.checkpoint import packing
 from stretto.checkpoint.state_dict import Stateful, load_local_state_dict, local_state_dict
+from stretto.checkpoint.state_tree import flatten
 from stretto.core.storages import byte_view
 from stretto.errors import UsageError
 from stretto.hooks.shared.checksum import checksum

@@ -27,8 +27,8 @@ from stretto.checkpoint import Keep
 from stretto.checkpoint.run_records import Lineage
 from stretto.checkpoint.saver import Saver, with_process_state
 from stretto.communicator import Communicator
-from stretto.core import name_of
 from stretto.core.event_log import EventLog
+from stretto.core.world import name_of
 from stretto.errors import DataError, Diverged, StrettoError
 from stretto.training.blocking import run_blocking
 from stretto.training.buckets.bucket import NO_REQUESTS, Requests

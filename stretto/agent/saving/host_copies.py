@@ -16,17 +16,17 @@ from typing import Any, Final, NamedTuple
 
 import torch
 
-from stretto.checkpoint import CheckpointName, packing
+from stretto.checkpoint import packing
 from stretto.checkpoint.filesystem import LocalFolder
 from stretto.checkpoint.manifest import OwnStates, to_stream
-from stretto.checkpoint.naming import training_of
+from stretto.checkpoint.naming import CheckpointName, training_of
 from stretto.checkpoint.retries import StoreFailure
 from stretto.checkpoint.run_records import Lineage, leads_to
 from stretto.checkpoint.saver import Saver
 from stretto.checkpoint.state_tree import flatten
 from stretto.communicator import Communicator
 from stretto.communicator.session.checkpoint_transfer import TransferPlan
-from stretto.core import name_of
+from stretto.core.world import name_of
 from stretto.errors import DataError
 from stretto.training.peers import MAX_BYTES, Peers
 from stretto.training.position import Position

@@ -15,7 +15,7 @@ from stretto.agent.saving.former_defaults import restore_defaults
 from stretto.agent.saving.resized_runs import FormerAgent, FormerAgents
 from stretto.agent.split_models import UndividedLayers, load_split_models
 from stretto.agent.switching.switcher import StrategySwitcher
-from stretto.checkpoint import CheckpointName
+from stretto.checkpoint.naming import CheckpointName
 from stretto.checkpoint.saver import Saver
 from stretto.core import random_state
 from stretto.core.event_log import EventLog

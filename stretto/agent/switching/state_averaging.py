@@ -13,8 +13,9 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from stretto.checkpoint import flatten, tensor_entries, unflatten
+from stretto.checkpoint import unflatten
 from stretto.checkpoint.state_dict import Stateful, load_local_state_dict, local_state_dict
+from stretto.checkpoint.state_tree import flatten, tensor_entries
 from stretto.training.peers import Peers
 
 

@@ -25,7 +25,7 @@ from stretto.agent.loaders import Loaders
 from stretto.agent.prepare.synchronizers import Synchronizers
 from stretto.agent.servers import load_servers
 from stretto.agent.switching.state_averaging import average_optimizer_state
-from stretto.checkpoint import as_bytes
+from stretto.checkpoint.state_tree import as_bytes
 from stretto.codecs import Identity
 from stretto.core import Strategy
 from stretto.core.event_log import EventLog

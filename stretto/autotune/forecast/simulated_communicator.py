@@ -18,7 +18,8 @@ from torch import Tensor
 from stretto.autotune.forecast.situation import Costs
 from stretto.communicator.session import ExchangeRequest, Session
 from stretto.communicator.session.interfaces import OnDone
-from stretto.core import ANY, Link, Message, Network, Payload, World
+from stretto.core import Link, Message, Network, Payload, World
+from stretto.core.link import ANY
 from stretto.core.round import RoundResult
 from stretto.errors import StrettoError
 from stretto.membership import View

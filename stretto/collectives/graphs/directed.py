@@ -14,8 +14,8 @@ from torch import Tensor
 
 from stretto.collectives.graphs.base import UniformGraph, ranks_at
 from stretto.collectives.graphs.undirected import powers_of_two
-from stretto.core import derive_seed
 from stretto.core.registry import register
+from stretto.core.tensor_info import derive_seed
 
 
 @register("directed_ring", kind="graph")

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 
 from stretto.collectives.graphs.base import UniformGraph
-from stretto.core import derive_seed
 from stretto.core.registry import register
+from stretto.core.tensor_info import derive_seed
 
 
 @register("matching", kind="graph")

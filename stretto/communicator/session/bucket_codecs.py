@@ -28,9 +28,10 @@ from stretto.codecs.metered import CodecMeter, MeteredCodec
 from stretto.collectives import AllReduce, TaggedLink
 from stretto.collectives.encoded_shards import EncodedShards
 from stretto.collectives.reduce_scatter import EncodedMean
-from stretto.core import Codec, CodecSlot, Link, Strategy, TensorInfo, derive_seed
+from stretto.core import Codec, CodecSlot, Link, Strategy, TensorInfo
 from stretto.core.registry import parse
 from stretto.core.round import BucketLayout
+from stretto.core.tensor_info import derive_seed
 from stretto.errors import DataError, UsageError
 
 _UNCOMPRESSED: Final = Identity()

@@ -20,7 +20,8 @@ from stretto.communicator.session.exchange_runner import to_stretto_error
 from stretto.communicator.session.interfaces import ResultReceiver, SessionContext
 from stretto.communicator.session.rounds import Cancel, checkpoint_transfer_number
 from stretto.communicator.session.views import first_round_of
-from stretto.core import ANY, Link
+from stretto.core import Link
+from stretto.core.link import ANY
 from stretto.errors import PeerLost, StrettoError
 from stretto.membership.messages import View
 

@@ -17,8 +17,9 @@ from stretto.collectives.tile_sum import sum_tiles
 from stretto.communicator.session.bucket_codecs import BucketCodecs, DividedCodecs, RankInfo
 from stretto.communicator.session.interfaces import SessionContext
 from stretto.communicator.session.rounds import ExchangeRequest, Result, Round
-from stretto.core import CodecSlot, Link, Network, Strategy, TensorInfo, derive_seed
+from stretto.core import CodecSlot, Link, Network, Strategy, TensorInfo
 from stretto.core.round import BucketLayout, bucket_and_piece
+from stretto.core.tensor_info import derive_seed
 from stretto.errors import DataError, Disagreement, NetworkError, PeerLost, StrettoError
 
 _UNCOMPRESSED: Final = Identity()

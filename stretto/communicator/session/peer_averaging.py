@@ -28,8 +28,10 @@ from stretto.communicator.session.bucket_codecs import RankInfo
 from stretto.communicator.session.exchange_runner import to_stretto_error
 from stretto.communicator.session.interfaces import OnDone, SessionContext, TrainerCallbacks
 from stretto.communicator.session.rounds import Cancel, ExchangeRequest, peer_answers_number, peer_averaging_number
-from stretto.core import AnswersPeers, Codec, CodecSlot, HasOuterSteps, Strategy, TensorInfo, derive_seed
+from stretto.core import Codec, CodecSlot, Strategy, TensorInfo
+from stretto.core.collective import AnswersPeers, HasOuterSteps
 from stretto.core.round import AFTER_FULL_SYNC, BEFORE_FULL_SYNC, WEIGHTS_EDITED, BucketLayout, RoundResult
+from stretto.core.tensor_info import derive_seed
 from stretto.errors import DataError, PeerLost, StrettoError
 
 

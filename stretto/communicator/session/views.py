@@ -11,8 +11,9 @@ from __future__ import annotations
 from typing import Any, Final
 
 from stretto.communicator.session.rounds import Contributors, Round
-from stretto.core import FIRST_SERVER, Member, World
+from stretto.core import Member, World
 from stretto.core.round import RoundResult
+from stretto.core.world import FIRST_SERVER
 from stretto.membership.messages import View
 
 FIRST: Final = 1

@@ -51,7 +51,8 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from stretto.agent.saving.stopping import set_exit_code
-from stretto.autotune import Auto, parse_strategy_or_auto
+from stretto.autotune import Auto
+from stretto.autotune.auto import parse_strategy_or_auto
 from stretto.core import Strategy
 from stretto.core.logging import logger
 from stretto.core.torch_internals import tree_leaves

@@ -17,7 +17,8 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import unserializable_hook
 
-from stretto.autotune import Auto, parse_strategy_or_auto
+from stretto.autotune import Auto
+from stretto.autotune.auto import parse_strategy_or_auto
 from stretto.checkpoint.state_dict import is_dtensor
 from stretto.core import Strategy
 from stretto.core.logging import logger

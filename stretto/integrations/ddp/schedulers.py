@@ -14,7 +14,8 @@ from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from stretto.autotune import Auto
-from stretto.core import Strategy, steps_between
+from stretto.core import Strategy
+from stretto.core.strategy import steps_between
 from stretto.integrations.ddp.machines import Machine
 from stretto.integrations.ddp.refusals import WAY_OUT
 

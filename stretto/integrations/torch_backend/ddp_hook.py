@@ -19,9 +19,10 @@ from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
 from stretto.collectives import AllReduce
-from stretto.core import Codec, CodecSlot, ParameterInfo, TensorInfo, derive_seed
+from stretto.core import Codec, CodecSlot, ParameterInfo, TensorInfo
 from stretto.core.devices import on_device_of, to_cpu
 from stretto.core.registry import parse_or_check
+from stretto.core.tensor_info import derive_seed
 from stretto.errors import UsageError
 from stretto.integrations.torch_backend.process_group import StrettoProcessGroup
 from stretto.integrations.torch_backend.runtime import result

@@ -21,7 +21,8 @@ from torch.futures import Future
 from stretto.collectives import AllReduce, ReduceOp, broadcast, gather_scatter
 from stretto.collectives.allreduce import add
 from stretto.collectives.topologies.auto import Auto
-from stretto.core import ANY, Link
+from stretto.core import Link
+from stretto.core.link import ANY
 from stretto.errors import PeerLost
 from stretto.integrations.torch_backend import devices, monitored_barrier
 from stretto.integrations.torch_backend.arguments import (

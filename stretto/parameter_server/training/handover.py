@@ -22,7 +22,8 @@ from stretto.checkpoint import packing
 from stretto.checkpoint.state_dict import local_state_dict
 from stretto.codecs import Identity
 from stretto.codecs.metered import CodecMeter
-from stretto.core import OuterOptimizer, Strategy, steps_between
+from stretto.core import OuterOptimizer, Strategy
+from stretto.core.strategy import steps_between
 from stretto.parameter_server.model import ServerModel
 from stretto.parameter_server.placement import ModelSpec
 from stretto.parameter_server.push_codec import PushCodec

@@ -20,7 +20,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from stretto.agent.agent import Agent
-from stretto.autotune import parse_strategy_or_auto
+from stretto.autotune.auto import parse_strategy_or_auto
 from stretto.core import Strategy
 from stretto.core.frameworks import check_framework
 from stretto.errors import Disagreement, UsageError

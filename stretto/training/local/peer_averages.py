@@ -8,7 +8,8 @@ from typing import Any
 
 from torch import Tensor
 
-from stretto.core import AnswersPeers, CodecSlot, HasOuterSteps, PeerAveragingPlan, TensorInfo
+from stretto.core import CodecSlot, PeerAveragingPlan, TensorInfo
+from stretto.core.collective import AnswersPeers, HasOuterSteps
 from stretto.core.round import AFTER_FULL_SYNC, BEFORE_FULL_SYNC, WEIGHTS_EDITED
 from stretto.errors import NonFinite
 from stretto.training.interface import Communication

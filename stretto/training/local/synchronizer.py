@@ -49,8 +49,9 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from stretto.core import Strategy, steps_between
+from stretto.core import Strategy
 from stretto.core.round import RoundResult
+from stretto.core.strategy import steps_between
 from stretto.errors import Diverged
 from stretto.hooks.shared.manual_edits import ManualEdits
 from stretto.strategies.weight_updates import Replace, RestartFromShared

@@ -4,7 +4,4 @@ from stretto.transport.simulated.link import SimulatedLink
 from stretto.transport.simulated.network import LinkSpec, SimNetwork
 from stretto.transport.simulated.simulator import Simulator
 
-World = Simulator
-"""Former name of :class:`Simulator`."""
-
-__all__ = ["LinkSpec", "SimNetwork", "SimulatedLink", "Simulator", "World"]
+__all__ = ["LinkSpec", "SimNetwork", "SimulatedLink", "Simulator"]

@@ -14,7 +14,8 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
-from stretto.core import ANY, Network, Payload
+from stretto.core import Network, Payload
+from stretto.core.link import ANY
 from stretto.errors import PeerLost
 from stretto.transport.event_loop import Task
 from stretto.transport.simulated.clock import VirtualClock

@@ -7,7 +7,8 @@ from typing import Any
 
 from torch import Tensor
 
-from stretto.core import ANY, Message, Network, Payload
+from stretto.core import Message, Network, Payload
+from stretto.core.link import ANY
 from stretto.errors import UsageError
 from stretto.transport.event_loop import Future
 from stretto.transport.simulated.endpoint import Endpoint, Flush

@@ -20,7 +20,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from stretto.core import ANY
+from stretto.core.link import ANY
 from stretto.errors import PeerLost, StrettoError, UsageError
 from stretto.transport.event_loop import Future
 from stretto.transport.simulated.clock import VirtualClock
