@@ -13,6 +13,7 @@ import tempfile
 import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import psutil
@@ -349,6 +350,56 @@ def test_a_run_with_a_spare_saves_its_last_step_too(real_pace_jobs, monkeypatch)
     monkeypatch.setenv("STEPS", "1000000")
     training.run(interrupt=at_step(training, 20, add_spare_and_stop))
     assert f"the work up to step {training.step + 1:,} is safe" in training.said
+
+
+STARTED_WORKERS = """
+import multiprocessing, os, sys, time
+from pathlib import Path
+
+if __name__ != "__main__" and Path("hold").exists():  # (a worker of the second epoch, in the midst of its imports)
+    print("a worker starts.", flush=True)
+    while Path("hold").exists():
+        time.sleep(0.01)
+import torch
+
+if __name__ == "__main__":
+    context = multiprocessing.get_context(sys.argv[1])
+    context.set_forkserver_preload([])
+    (child := context.Process(target=time.sleep, args=(1000,))).start()
+    os.kill(child.pid, 15)
+    child.join()
+    loader = torch.utils.data.DataLoader(torch.randn(9, 4), num_workers=1, multiprocessing_context=context)
+    model = torch.nn.Linear(4, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    for epoch in range(1000):
+        for number, x in enumerate(loader, 1):
+            if number < 5:
+                model(x).sum().backward()
+                optimizer.step()
+            else:
+                Path("hold").touch()
+                break
+"""
+
+
+@pytest.mark.parametrize("method", ["forkserver", pytest.param("spawn", marks=pytest.mark.proof)])
+def test_a_shutdown_spares_the_fork_server_and_a_starting_worker_but_no_other_child(tmp_path, method):
+    def choose(processes):
+        return [*processes, SimpleNamespace(send_signal=lambda _: (tmp_path / "hold").unlink())]
+
+    (tmp_path / "train.py").write_text(STARTED_WORKERS)
+    said = (tmp_path / "said").read_text
+    words = [sys.executable, "-m", "stretto.cli", "join", "--", sys.executable, "train.py", method]
+    with (tmp_path / "said").open("w") as log:
+        environ = os.environ | {"XDG_STATE_HOME": str(tmp_path / "state")}
+        job = subprocess.Popen(words, cwd=tmp_path, env=environ, stdout=log, stderr=log)
+    try:
+        assert wait_until(lambda: "a worker starts." in said() or job.poll() is not None)
+        preempt(job, SIGNALS[0], choose, grace=60)
+    finally:
+        cut_power(job)
+    assert job.returncode == 128 + signal.SIGTERM and "Error" not in said(), said()
+    assert "step 5 is saved" in said()
 
 
 RANKS = """

@@ -1,4 +1,7 @@
-"""What data workers and torchrun do when all processes of a job get a signal. See ``script/link/signals.py``."""
+"""What data workers, their fork server and torchrun do when all processes of a job get a signal.
+
+See ``script/link/signals.py`` for the ranks.
+"""
 
 from __future__ import annotations
 
@@ -12,19 +15,51 @@ from typing import Any, Final
 
 from ..messages.rounds import ENDS_WORKERS
 from ..shared.import_watch import when_imported
-from .patch import Function, replace
+from .patch import Function, replace, skip
 
 _ACTION_BYTES: Final = 256
 """Room for a ``struct sigaction``."""
+_OF_JOB: Final = (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+_WORKERS: Final = "torch.utils.data._utils.worker"
 
 
 def install() -> None:
     when_imported("torch.utils.data._utils.signal_handling", _patch_workers)
-    when_imported(
-        "torch.utils.data._utils.worker", lambda module: replace(module.ManagerWatchdog, "is_alive", _watch_parent)
-    )
+    when_imported(_WORKERS, lambda module: replace(module.ManagerWatchdog, "is_alive", _watch_parent))
     when_imported("multiprocessing.popen_fork", lambda module: replace(module.Popen, "terminate", _terminate))
     when_imported("torch.distributed.launcher.api", lambda module: replace(module, "launch_agent", _run_ranks))
+
+
+def hold_signals() -> None:
+    """Call it first in each Python that ``multiprocessing`` starts. Its imports take seconds.
+
+    A data worker and a fork server outlast the job's signals. Any other child gets them when its own work begins.
+    """
+    held: list[tuple[int, int]] = []
+
+    def on_signal(number: int, _: object) -> None:
+        if number != ENDS_WORKERS:
+            held.append((os.getpid(), number))
+        elif "multiprocessing.resource_tracker" not in " ".join(sys.orig_argv):  # (that one cleans up, and then ends)
+            os._exit(1)
+
+    def begin_work(proceed: Function, process: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if getattr(vars(process).get("_target"), "__module__", None) != _WORKERS:
+            for number in (number for number in numbers if signal.getsignal(number) is on_signal):
+                signal.signal(number, signal.SIG_DFL)
+            for number in (number for pid, number in held if pid == os.getpid()):
+                signal.raise_signal(number)
+        return proceed(process, *args, **kwargs)
+
+    numbers = [number for number in (*_OF_JOB, ENDS_WORKERS) if signal.getsignal(number) == signal.SIG_DFL]
+    for number in numbers:
+        _handle(number, on_signal)
+    when_imported("multiprocessing.process", lambda module: replace(module.BaseProcess, "_bootstrap", begin_work))
+
+
+def _handle(number: int, handler: Function) -> None:
+    signal.signal(number, handler)
+    signal.siginterrupt(number, False)
 
 
 def _patch_workers(module: ModuleType) -> None:
@@ -32,8 +67,9 @@ def _patch_workers(module: ModuleType) -> None:
 
 
 def _watch_parent(proceed: Function, watchdog: Any, /) -> bool:
-    """A worker whose parent is gone would wait forever to deliver its batches."""
-    if not proceed(watchdog):
+    """A worker whose script is gone would wait forever to deliver its batches. Its parent may be a fork server."""
+    script = sys.modules["multiprocessing"].parent_process()
+    if not proceed(watchdog) or (script is not None and not script.is_alive()):
         os._exit(1)
     return True
 
@@ -45,10 +81,9 @@ def _set_worker_handlers(proceed: Function, /, *args: Any) -> None:
     system = ctypes.CDLL(None)
     if system.sigaction(signal.SIGTERM, None, action) or system.sigaction(ENDS_WORKERS, action, None):
         return
-    for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
+    for number in _OF_JOB:
         if number == signal.SIGTERM or signal.getsignal(number) == signal.SIG_DFL:
-            signal.signal(number, lambda *_: None)  # (other programs would inherit SIG_IGN)
-            signal.siginterrupt(number, False)
+            _handle(number, skip)  # (other programs would inherit SIG_IGN)
 
 
 def _terminate(proceed: Function, child: Any, /) -> None:
