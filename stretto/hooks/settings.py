@@ -8,6 +8,7 @@ from typing import Final
 from .encoding import Message
 from .files.config import ResumeConfig, UndoConfig
 from .messages.leader import Briefing
+from .shared.first_steps import FirstStepsConfig
 from .shared.tiles import EXACT
 
 VARIABLE: Final = "STRETTO_JOIN"
@@ -66,6 +67,7 @@ class Settings(Message):
         has_given_shares: whether ``--share`` has set them.
         fills_shares: whether equal shares get the same number of batches.
         keeps_shuffle: whether shared steps keep the script's shuffle.
+        keeps_generators: whether a machine that trains alone leaves the script's generators as they are.
         is_accelerate_plain: whether a loop around Accelerate in a single process is a plain loop.
         division: the run's, if that is fixed.
         fractions: of a shared step, until the run assigns them anew.
@@ -77,6 +79,7 @@ class Settings(Message):
         is_dry_run: whether ``stretto plan`` only times the first steps.
         undo_log: which files the command must not replace.
         resume: None unless this machine may train alone.
+        first_steps: None if the script joins others that are training.
         shortcut_file, disabled_shortcuts: see :class:`~.shared.shortcut_use.Shortcuts`.
     """
 
@@ -88,6 +91,7 @@ class Settings(Message):
     has_given_shares: bool = False
     fills_shares: bool = False
     keeps_shuffle: bool = True
+    keeps_generators: bool = True
     is_accelerate_plain: bool = True
     division: str = ""
     fractions: tuple[float, ...] = ()
@@ -100,5 +104,6 @@ class Settings(Message):
     is_dry_run: bool = False
     undo_log: UndoConfig | None = None
     resume: ResumeConfig | None = None
+    first_steps: FirstStepsConfig | None = None
     shortcut_file: str = ""
     disabled_shortcuts: tuple[str, ...] = ()
