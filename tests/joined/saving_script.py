@@ -11,6 +11,8 @@ import torch
 from torch import nn
 
 from stretto.hooks.install import install
+from stretto.joined.saved.header import read_header
+from stretto.launch.hosts.run_folder import RunFolder
 
 
 def train(fails_at=None, width=8, unfreezes=False, loses=None):
@@ -40,6 +42,21 @@ def train(fails_at=None, width=8, unfreezes=False, loses=None):
         if step == 1:
             torch.save(seen[-1], f"{MACHINE}.pt")
     torch.save(seen[-1], out / "model.pt")
+
+
+def slowing():
+    """Its steps become long after a quick start. It fails once a later step is saved, or else in step 15."""
+    torch.manual_seed(0)
+    model = nn.Linear(4, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.02)
+    for step, x in enumerate(torch.utils.data.DataLoader(torch.randn(800, 4), 8)):
+        model(x).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if step >= 6:
+            time.sleep(1)
+            if step == 14 or read_header(RunFolder("run", 0).saved_state).total_steps > 6:
+                os.kill(os.getpid(), signal.SIGKILL)
 
 
 def epoch(fails_at=None, loses=None):

@@ -197,6 +197,7 @@ def rounds_by_steps(monkeypatch):
     monkeypatch.setattr("stretto.joined.protocol.sync.all_reduce._SECONDS_ALONE", 1e9)
     monkeypatch.setattr("stretto.joined.protocol.sync.all_reduce._MAX_STEPS_ALONE", 9)
     monkeypatch.setattr("stretto.joined.protocol.sync.all_reduce._DELAYS_ALONE", 0)
+    monkeypatch.setattr("stretto.joined.machine.disk._ASKING_SECONDS", 1e9)
 
 
 def compare(join, loop, crashes, verdict="after 80 steps. It matches", **arguments):

@@ -55,6 +55,17 @@ def test_a_machine_without_a_state_gets_the_exact_weights_and_momentum_of_anothe
     torch.testing.assert_close(after.tensors, before.tensors, rtol=0, atol=0)
 
 
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(("machines", "options"), [(1, ()), (2, ("--strategy=allreduce",))], ids=["alone", "shared"])
+def test_a_save_that_is_due_does_not_wait_for_a_regular_round(join, files, monkeypatch, machines, options):
+    monkeypatch.setattr("stretto.joined.protocol.sync.all_reduce._SECONDS_ALONE", 1e9)
+    monkeypatch.setattr("stretto.joined.machine.disk._ASKING_SECONDS", 0)
+    for module in ("disk", "saving"):
+        monkeypatch.setattr(f"stretto.joined.machine.{module}.pause_after_save", lambda *_: 0.0)
+    assert join("slowing", *options, "--restarts=0", machines=machines).code
+    assert read_run(files[0]).header.total_steps > 6
+
+
 def test_a_run_of_the_first_format_is_exported_and_continued(divide_epochs, files):
     shutil.copy(FORMAT_1, files[0])
     with pytest.raises(SystemExit, match="0"):

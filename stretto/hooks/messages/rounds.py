@@ -45,6 +45,8 @@ IS_ENDING: Final = 12
 """Whether the machine process has asked the command to end."""
 ENDS_BY_DEFAULT: Final = 13
 """Whether the script has no handler of its own for SIGTERM."""
+IS_COPY_WANTED: Final = 14
+"""Whether the machine process wants the state after this step for a regular save."""
 CHECKSUMS: Final = range(128, HEADER_BYTES // 8)
 """A number for each rank: the checksum of the model with which it has ended, or 0."""
 

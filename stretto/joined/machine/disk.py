@@ -61,6 +61,8 @@ _KILLED: Final = 128
 """A signal ends a script with a higher exit code."""
 _FEW_WEIGHTS: Final = 1 << 20
 """A copy of so many takes no longer than the rest of a round."""
+_ASKING_SECONDS: Final = 5.0
+"""A save that is due asks for a round of its own if the last copy is older than this."""
 _RECENT_COPIES: Final = 3
 """The quickest of so many rounds tells what a copy takes. The others may have waited for a lost machine."""
 
@@ -92,7 +94,7 @@ class ThisDisk(Disk):
         """That of the last round which has copied the scripts' weights."""
         self._script_of_weights: tuple[Extras, TrainingHistory | None] = Extras({}, {}), None
         self._copy_seconds = deque[float](maxlen=_RECENT_COPIES)
-        self._copied_at = time.monotonic()
+        self._begun = self._copied_at = time.monotonic()
         self._changing = threading.RLock()
         """Held while that copy may change."""
         self._trainer: int | None = None
@@ -121,6 +123,7 @@ class ThisDisk(Disk):
         self._saver = Saver(self._file, self._snapshot_if_better, self._estimate_copy) if self._file else None
         if self._saver is not None:
             self._saver.after_write = host.continuation.note_save
+            self._saver.on_overdue = self._ask_for_copy
         self._result = MachineResult(launch, host, group, self._folder, self._say)
         self._backup = MachineBackup(launch, host, self._folder, self._estimate_save) if self._folder else None
         self._names: dict[str, str] = {}
@@ -185,7 +188,20 @@ class ThisDisk(Disk):
 
     @property
     def wants_round(self) -> bool:
-        return self._saver is not None and self._memory.is_save_wanted
+        return self._saver is not None and (self._memory.is_save_wanted or self._memory.is_copy_wanted)
+
+    def _ask_for_copy(self) -> None:
+        """Ask for a round after the present step. Regular rounds count steps, which may take any time."""
+        if self._changing.acquire(blocking=False):  # (otherwise a round is under way)
+            is_old = time.monotonic() >= max(self._copied_at + _ASKING_SECONDS, self._next_copy_at)
+            if is_old and self._leads and self._is_training and self._can_ask_for_round:
+                self._memory.wish_for_copy()
+            self._changing.release()
+
+    @property
+    def _next_copy_at(self) -> float:
+        """When the run can afford another round that copies the weights."""
+        return self._copied_at + pause_after_save(min(self._copy_seconds, default=0.0), self._copied_at - self._begun)
 
     def _say(self, text: Detail | str) -> None:
         if self._host.speaks_for_all or self._group.labels[0] == self._group.label:
@@ -217,7 +233,8 @@ class ThisDisk(Disk):
                     state.use.has_trained and self._trainer is None and not state.use.is_undivided
                 )
                 self._copied_at = time.monotonic()
-                self._copy_seconds.append(self._copied_at - begun)
+                if self._state_of_weights.round:  # (the first round also sets the run up)
+                    self._copy_seconds.append(self._copied_at - begun)
             self._state_of_weights = state
             self._script_of_weights = self.extras, self.history
         elif not state.round:
@@ -230,7 +247,7 @@ class ThisDisk(Disk):
         self._can_ask_for_round = self._trainer == self._machine or is_shared
         if self._backup is not None and state.round:
             self._backup.follow(state.leader, self._machine)
-        if self._is_save_urgent and not self._is_ambiguous:
+        if self._is_save_urgent:
             self._is_save_urgent = False
             self._hurry()
         return state
@@ -256,7 +273,7 @@ class ThisDisk(Disk):
         if self.is_stopping or self.wants_round or self._always_copies or self._lacks_loop_tensors:
             return True
         if self._saver is None:
-            return self._leads and time.monotonic() >= self._copied_at + pause_after_save(self._estimate_copy(), 0.0)
+            return self._leads and time.monotonic() >= self._next_copy_at
         return self._leads and self._saver.is_due
 
     def amend(self, change: Callable[[RunState], RunState]) -> None:
@@ -326,16 +343,16 @@ class ThisDisk(Disk):
         elif sync_mode_of(self._model.config, state).is_synchronous:
             self._kept.keep_optimizer(script, state.global_step)
             self._note_used_files()
-        was_ambiguous = self._is_ambiguous
         has_new_optimizer = report is not None and report.optimizers_since > state.global_step
-        self._is_ambiguous = has_new_optimizer and script.briefing.is_alone and not was_ambiguous
+        self._is_ambiguous = has_new_optimizer and script.briefing.is_alone and not self._is_ambiguous
         if self._is_ambiguous:
             self._has_full_copy = False
-            self._is_save_urgent |= self._memory.is_save_wanted
             self._memory.wish_for_copy()
-        elif self._memory.is_save_wanted and not (self._model.skipped_rounds and self._saver):
-            self._memory.note_save()
-            self._is_save_urgent |= self.is_stopping or not was_ambiguous
+        elif not (self._model.skipped_rounds and self._saver):
+            self._memory.note_copy()
+            if self._memory.is_save_wanted:
+                self._memory.note_save()
+                self._is_save_urgent = True
 
     def _note_used_files(self) -> None:
         if self._folder is not None:

@@ -23,6 +23,7 @@ from stretto.hooks.messages.rounds import (
     HAS_STEPPED,
     HEADER_BYTES,
     HEARTBEAT,
+    IS_COPY_WANTED,
     IS_ENDING,
     IS_FETCHING,
     IS_LAST_SAVE,
@@ -80,7 +81,14 @@ class SharedMemory:
         return bool(self._header[HAS_FALSE_PAST])
 
     def wish_for_copy(self) -> None:
-        self._header[IS_SAVE_WANTED] = 1
+        self._header[IS_COPY_WANTED] = 1
+
+    @property
+    def is_copy_wanted(self) -> bool:
+        return bool(self._header[IS_COPY_WANTED])
+
+    def note_copy(self) -> None:
+        self._header[IS_COPY_WANTED] = 0
 
     def wish_for_last_save(self) -> None:
         self._header[IS_LAST_SAVE] = self._header[IS_SAVE_WANTED] = 1
@@ -103,7 +111,7 @@ class SharedMemory:
 
     def reset_flags(self) -> None:
         """Call it before each start of the command."""
-        signals = (IS_SAVE_WANTED, IS_LAST_SAVE, SYNC_STEP, IS_ENDING, ENDS_BY_DEFAULT)
+        signals = (IS_COPY_WANTED, IS_SAVE_WANTED, IS_LAST_SAVE, SYNC_STEP, IS_ENDING, ENDS_BY_DEFAULT)
         for index in (IS_UNFINISHED, HAS_FALSE_PAST, *signals):
             self._header[index] = 0
 

@@ -1,8 +1,8 @@
 """Saves the run behind the rounds.
 
 The interval is 1% of the time so far, and at least a second. It is longer if saving would take over 2% of the time, but
-over ten minutes only if saving would take over 10%. A machine also saves when it is stopped or blocked, when a training
-ends, and when a backup asks for it.
+over ten minutes, or over the time so far, only if saving would take over 10%. A machine also saves when it is stopped
+or blocked, when a training ends, and when a backup asks for it.
 An unfinished round is trained again.
 """
 
@@ -47,11 +47,13 @@ class _Changed(Exception):
 def pause_after_save(seconds: float, time_so_far: float) -> float:
     """Return the seconds until the next regular save, after one that took ``seconds``.
 
-    >>> pause_after_save(0.01, 10), pause_after_save(2, 10), pause_after_save(30, 10), pause_after_save(100, 10)
-    (1.0, 100.0, 600.0, 1000.0)
+    >>> [pause_after_save(seconds, 900) for seconds in (0.01, 2, 30, 100)]
+    [9.0, 100.0, 600.0, 1000.0]
+    >>> [pause_after_save(1, time_so_far) for time_so_far in (0, 20, 80)]
+    [10.0, 20, 50.0]
     """
-    usual = max(_MIN_SECONDS, _AT_RISK * time_so_far, seconds / _BUSY)
-    return max(min(usual, _MAX_SECONDS), seconds / _MAX_BUSY)
+    usual = max(_AT_RISK * time_so_far, seconds / _BUSY)
+    return max(_MIN_SECONDS, min(usual, _MAX_SECONDS, time_so_far), seconds / _MAX_BUSY)
 
 
 class Saver:
@@ -65,6 +67,7 @@ class Saver:
         former: a file that is removed once this one is written.
         seconds: what the last save has taken, with the copy of the weights.
         after_write: is called after each attempt.
+        on_overdue: is called again and again while a save is due, and no round has brought a state for it.
     """
 
     def __init__(
@@ -76,6 +79,7 @@ class Saver:
         self._estimate_copy = estimate_copy
         self.former: Path | None = None
         self.after_write: Callable[[], None] = lambda: None
+        self.on_overdue: Callable[[], None] = lambda: None
         self._weights = threading.Lock()
         self._file = threading.Lock()
         self._closed = threading.Event()
@@ -83,9 +87,10 @@ class Saver:
         self._after_urgent: Callable[[Path], None] | None = None
         self.seconds = 0.0
         self._state = self._saved = RunState()
-        self._begun = self._changed_at = self._due_at = time.monotonic()
+        self._changed_at = self._due_at = time.monotonic()
+        self._first_save_at = math.inf
         self._blocked_at = math.inf
-        self._allowed_at = self._begun
+        self._allowed_at = self._due_at
         """From then on a backup gets a new state. One that fails asks again every minute."""
         self._has_failed = False
         self._thread = threading.Thread(target=self._save_when_due, name="stretto save", daemon=True)
@@ -154,8 +159,8 @@ class Saver:
                 return
             if os.path.exists(self._request):
                 self._due_at = self._allowed_at
-            if time.monotonic() >= min(self._due_at, self._blocked_at):
-                self._save()
+            if time.monotonic() >= min(self._due_at, self._blocked_at) and not self._save() and self.is_due:
+                self.on_overdue()
 
     def _save(self, afterward: Callable[[Path], None] = lambda _: None) -> bool:
         """Return whether it has tried to write a state.
@@ -183,7 +188,8 @@ class Saver:
             self._write(saved, on_read)
             now = time.monotonic()
             self.seconds = seconds = now - begun + self._estimate_copy()
-            self._due_at = now + pause_after_save(seconds, now - self._begun)
+            self._first_save_at = min(self._first_save_at, now)
+            self._due_at = now + pause_after_save(seconds, now - self._first_save_at)
             self._allowed_at = now + seconds / _MAX_BUSY
             with suppress(OSError):
                 self._request.unlink()

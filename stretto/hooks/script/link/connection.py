@@ -27,6 +27,7 @@ from ...messages.rounds import (
     HAS_STEPPED,
     HEADER_BYTES,
     HEARTBEAT,
+    IS_COPY_WANTED,
     IS_ENDING,
     IS_FETCHING,
     IS_LAST_SAVE,
@@ -101,7 +102,7 @@ class MachineConnection:
         if not self.is_waiting:
             self._header[HEARTBEAT] += 1
 
-    # Saves that signals ask for
+    # Saves that signals or the clock ask for
 
     def wish_for_save(self, *, is_last: bool) -> None:
         if is_last:
@@ -110,9 +111,10 @@ class MachineConnection:
 
     def is_save_due(self, step: int) -> bool:
         """Call it after each update. No rank can end the next step before rank 0 has taken part in it."""
+        is_wanted = bool(self._header[IS_SAVE_WANTED] or self._header[IS_COPY_WANTED])
         if self.ranks == 1:
-            return bool(self._header[IS_SAVE_WANTED])
-        if self.rank == 0 and self._header[IS_SAVE_WANTED] and self._header[SYNC_STEP] < step:
+            return is_wanted
+        if self.rank == 0 and is_wanted and self._header[SYNC_STEP] < step:
             self._header[SYNC_STEP] = step + 1
         is_due = self._header[SYNC_STEP] == step != self._synced_step
         self._synced_step = step if is_due else self._synced_step
