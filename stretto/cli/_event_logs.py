@@ -9,6 +9,7 @@ a run writes its log there instead; if it is set but empty, the run writes none.
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 import time
@@ -21,6 +22,7 @@ import click
 
 from stretto.core.event_log import EventLog
 from stretto.errors import DataError
+from stretto.launch.environment import read_given_secret
 from stretto.launch.state_folder import state_folder
 
 KEPT: Final = 20
@@ -147,3 +149,9 @@ def find(name: str | None) -> Path:
 def _newest_first(suffixes: tuple[str, ...] = (".jsonl",)) -> list[Path]:
     paths = (path for suffix in suffixes for path in folder().glob(f"*{suffix}"))
     return sorted(paths, key=lambda path: (path.stat().st_mtime, path.name), reverse=True)
+
+
+def page_token(secret: str = "") -> str:
+    """Returns the token of the web page, which follows from this secret or from ``STRETTO_SECRET``; else nothing."""
+    secret = secret or read_given_secret(os.environ)
+    return secret and hashlib.blake2b(secret.encode(), digest_size=12, person=b"stretto page").hexdigest()

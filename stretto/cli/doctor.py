@@ -51,8 +51,8 @@ def doctor(
 ) -> None:
     """Check this machine. With HOSTS (the addresses of all machines), also check the network between them.
 
-    Run the same command on every machine. Each finding is one line that says what to do. While the check runs, anyone
-    who can reach the port can read its findings.
+    Run the same command on every machine, with the same STRETTO_SECRET or STRETTO_SECRET_FILE. Each finding is one
+    line that says what to do.
 
     With --hosts, run the command once, with the options of your run. It tries the ports and tunnels that the run will
     use.
@@ -75,7 +75,7 @@ def doctor(
     machine = inspect_machine(addresses.join(others[0], port) if others else None, os.environ)
     results = list(machine_findings(machine, alone=not others))
     _print(console, results)
-    if others:
+    if others and not machine.secret:  # (otherwise a finding has said why it has none)
         with NetworkCheck(machine, others, port, os.environ) as check:
             answers = check.check_peers(wait, console.print)
         network_results = list(network_findings(machine, own[0], answers, port))

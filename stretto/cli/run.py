@@ -7,7 +7,6 @@ events.
 
 from __future__ import annotations
 
-import hashlib
 import os
 import sys
 import time
@@ -40,8 +39,8 @@ def serve_page(
 ) -> Iterator[None]:
     """Serves a live page of the run while the context is open; does nothing if ``port`` is None.
 
-    In a cluster the first machine serves the page, and the others send their events to it. The page then needs a token,
-    which is derived from the secret of the cluster.
+    In a cluster the first machine serves the page, and the others send their events to it. The token of the page is
+    then derived from the secret of the cluster.
 
     Args:
         port: port of the page on the first machine.
@@ -63,11 +62,11 @@ def serve_page(
     own_log = path if "STRETTO_TRACE" in environ else None  # a file of the user may be shared by all machines
     source = monitoring.RunServer(monitoring.Run(path.stem), monitoring.Tail(path), keeps_in=own_log)
     if cluster is None:
-        with monitoring.serve(source, port=port) as address:
+        with monitoring.serve(source, port=port, token=_event_logs.page_token()) as address:
             say(f"watch this run at {address}")
             yield
         return
-    token = hashlib.blake2b(cluster.read_secret().encode(), digest_size=12, person=b"stretto page").hexdigest()
+    token = _event_logs.page_token(cluster.read_secret())
     first = cluster.hosts[0]
     if machine is not None and machine.host == first:
         with monitoring.serve(source, "", port, token) as address:
@@ -334,7 +333,7 @@ def _run_on_hosts(planned: Run, show: LineHandler, web: int | None, *, detaches:
     @contextmanager
     def serve(events: Path) -> Iterator[None]:
         source = monitoring.RunServer(monitoring.Run(planned.name), monitoring.Tail(events))
-        with monitoring.serve(source, port=web or 0) as address:
+        with monitoring.serve(source, port=web or 0, token=_event_logs.page_token()) as address:
             say(f"watch this run at {address}")
             yield
 

@@ -15,7 +15,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from stretto.cli import _output, _runs_on_hosts
+from stretto.cli import _event_logs, _output, _runs_on_hosts
 from stretto.cli._machine_table import describe_training, draw_loss, show_machines
 from stretto.cli._safety import SafetyNote
 from stretto.core.decoding import decode_json
@@ -55,7 +55,7 @@ def watch(run: str | None, web: bool, host: str, port: int, hosts: str | None, s
         if not web:
             _show(console, source.snapshot)
             return
-        with serve(source, host, port) as address:
+        with serve(source, host, port, _event_logs.page_token()) as address:
             console.print(f"watch {name} at {address} (Ctrl-C stops the server)")
             while True:
                 time.sleep(_UPDATE_INTERVAL)

@@ -6,10 +6,9 @@
     GET /metrics   metrics for Prometheus
     POST /events   lines of an event log, from another machine
 
-Every request needs the token, as ``?token=`` or as a bearer token. Only /metrics does not, if the server is reachable
-from this machine alone. Pages of other sites cannot send requests: their ``Origin`` is not ours, and if their own name
-leads to this machine, neither is their ``Host``. A request must arrive within :data:`TIMEOUT` seconds, and so must each
-answer be read.
+Every request needs the token, as ``?token=`` or as a bearer token. Pages of other sites cannot send requests: their
+``Origin`` is not ours, and if their own name leads to this machine, neither is their ``Host``. A request must arrive
+within :data:`TIMEOUT` seconds, and so must each answer be read.
 
 The page is a single file. It contains the run, or asks the server for it.
 """
@@ -174,12 +173,9 @@ class _Handler(BaseHTTPRequestHandler):
         if origin is not None and urlsplit(origin).netloc != host:
             self.send_error(403, "another page may not ask for this")
             return False
-        where = urlsplit(self.path)
-        given = parse_qs(where.query).get("token", [""])[0]
+        given = parse_qs(urlsplit(self.path).query).get("token", [""])[0]
         bearer = self.headers.get("Authorization", "").removeprefix("Bearer ")
         if hmac.compare_digest((given or bearer).encode(), self.token.encode()):
-            return True
-        if self.local and self.command == "GET" and where.path == "/metrics":
             return True
         self.send_error(403, "the token is missing or wrong: open the address that stretto printed")
         return False

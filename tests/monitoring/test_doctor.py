@@ -6,6 +6,8 @@ import json
 import os
 import subprocess
 import sys
+import urllib.error
+import urllib.request
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -184,7 +186,8 @@ def test_a_firewall_is_distinguished_from_a_missing_machine(tmp_path: Path) -> N
         for host in range(2):  # and nobody is on host 2
             out = str(tmp_path / f"{host}.json")
             words = [sys.executable, "-c", (deaf if host else "") + MAIN, *hosts, "--wait", "5", "--json", out]
-            programs.append(lab.start(host, words, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
+            env = {**os.environ, "STRETTO_SECRET": "a secret that all have"}
+            programs.append(lab.start(host, words, env=env, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
         for program in programs:
             program.wait(120)
     what = [one["what"] for one in json.loads((tmp_path / "0.json").read_text())["findings"] if one["level"] == "bad"]
@@ -198,3 +201,20 @@ def test_a_machine_answers_the_questions_of_another() -> None:
     with NetworkCheck(GOOD, ["127.0.0.1"], free_port(), {"STRETTO_SECRET": "a secret of the test"}) as check:
         (report,) = check.check_peers(10.0, print)
     assert report.facts == GOOD and report.secret and report.way is not None
+
+
+@pytest.mark.network
+def test_the_doctor_tells_nothing_without_the_secret() -> None:
+    port = free_port()
+    with NetworkCheck(GOOD, [], port, {"STRETTO_SECRET": "a secret of the test"}) as check:
+        for path, body in (("about", None), ("time", None), ("ways", None), ("take", b"x")):
+            with pytest.raises(urllib.error.HTTPError, match="403"):
+                urllib.request.urlopen(f"http://127.0.0.1:{port}/{path}", body, timeout=10)
+        overheard = urllib.request.Request(f"http://127.0.0.1:{port}/about", headers={"Authorization": check.token})
+        with urllib.request.urlopen(overheard, timeout=10) as answer:
+            assert GOOD.address.encode() not in answer.read()
+        with NetworkCheck(GOOD, ["127.0.0.1"], free_port(), {"STRETTO_SECRET": "that of another user"}) as other:
+            other._port = port
+            assert other.check_peers(10.0, print) == [PeerReport(address="127.0.0.1", visits=True, secret=False)]
+    with pytest.raises(UsageError, match="STRETTO_SECRET"):
+        NetworkCheck(GOOD, [], port, {})

@@ -325,15 +325,13 @@ def test_requests_need_a_token_and_may_not_come_from_other_sites(host: str, tmp_
         assert fetched(address, "picture", Host="localhost:8080")
         refused: list[tuple[str, str, dict[str, str]]] = [
             (bare, "picture", {}),
+            (bare, "metrics", {}),
             (address + "s", "picture", {}),
             (address, "picture", {"Origin": "http://elsewhere.example"}),
             (address, "picture", {"Origin": "null"}),
         ]
         if host == "127.0.0.1":
-            assert fetched(bare, "metrics")
-            refused += [(address, "", {"Host": "elsewhere.example"}), (bare, "metrics", {"Host": "elsewhere.example"})]
-        else:
-            refused += [(bare, "metrics", {})]
+            refused += [(address, "", {"Host": "elsewhere.example"})]
         for where, what, headers in refused:
             with pytest.raises(urllib.error.HTTPError, match="403"):
                 fetched(where, what, **headers)

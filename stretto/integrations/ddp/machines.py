@@ -14,6 +14,8 @@ from typing import Any, Final
 
 import torch
 import torch.distributed as dist
+from cryptography.fernet import Fernet
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from torch import Tensor
 
 from stretto.checkpoint import packing
@@ -24,6 +26,7 @@ from stretto.launch.environment import read_given_secret
 from stretto.launch.torchrun import NPROC_PER_AGENT, SLICES
 from stretto.membership.coordinator_process import CoordinatorHandle, start_coordinator
 from stretto.transport import addresses
+from stretto.transport.cipher import make_cipher
 from stretto.transport.secret import new_secret
 from stretto.transport.sockets import listen_tcp
 
@@ -127,16 +130,17 @@ class Machine:
 
         Each rank uses its own ``MASTER_ADDR``, because that of rank 0 may be ``localhost``.
         """
+        nonce = self._share_nonce()
         with ExitStack() as stack:
             own = None
             if self.rank == 0:
-                listener, nonce = stack.enter_context(listen_tcp()), new_secret()
+                listener = stack.enter_context(listen_tcp())
                 for _ in range(self.slices):
                     self._coordinators.append(start_coordinator(num_machines, _derive(nonce, "agents"), min_agents=1))
                 host = os.environ.get("MASTER_ADDR") or socket.getfqdn()
                 ports = [addresses.split(coordinator.address)[1] for coordinator in self._coordinators]
-                own = [host, ports, listener.getsockname()[1], nonce]
-            host, ports, port, nonce = _gather(own, self._device)[0]
+                own = [host, ports, listener.getsockname()[1]]
+            host, ports, port = _gather(own, self._device)[0]
             host = os.environ.get("MASTER_ADDR") or host
             token = _derive(nonce, "commands").encode()
             if self.rank == 0:
@@ -144,6 +148,15 @@ class Machine:
             else:
                 self.commands = Receiver(host, port, self.rank, token)
         return addresses.join(host, ports[self.slice_index]), _derive(nonce, "agents")
+
+    def _share_nonce(self) -> str:
+        """Return a random text of rank 0. Anyone may read the process group, so it travels encrypted for each rank."""
+        key = X25519PrivateKey.generate()
+        public_keys = self.gather(key.public_key().public_bytes_raw().hex())
+        nonce = new_secret().encode()
+        sealed = [_agree(key, other).encrypt(nonce).decode() for other in public_keys if self.rank == 0]
+        sealed = self.broadcast_from_rank_0(sealed, lambda: None)
+        return _agree(key, public_keys[0]).decrypt(sealed[self.rank]).decode()
 
     def share_flags(self, flags: Sequence[bool], on_progress: Callable[[], None]) -> list[bool]:
         """Return the flags that any leader has set. All ranks of the machine pass equally many.
@@ -204,6 +217,11 @@ class Machine:
             coordinator.release()
 
 
+def _agree(own: X25519PrivateKey, public_key: str) -> Fernet:
+    """Return the cipher that only this rank and the owner of that key have."""
+    return make_cipher(own.exchange(X25519PublicKey.from_public_bytes(bytes.fromhex(public_key))).hex(), "ranks")
+
+
 def _derive(nonce: str, purpose: str) -> str:
-    """Return a secret of this run. The nonce has traveled unencrypted, so only STRETTO_SECRET really hides it."""
+    """Return a secret of this run. With STRETTO_SECRET, even a rank of the process group needs that one too."""
     return hmac.digest(f"{read_given_secret(os.environ)} {nonce}".encode(), purpose.encode(), "sha256").hex()

@@ -10,9 +10,7 @@ invited machines (:mod:`.admission`).
 
 from __future__ import annotations
 
-import base64
 import contextlib
-import hmac
 import socket
 import threading
 import time
@@ -20,7 +18,7 @@ from collections.abc import Callable
 from typing import Final, Self, TypeVar
 
 import msgspec
-from cryptography.fernet import Fernet, InvalidToken
+from cryptography.fernet import InvalidToken
 from msgspec.structs import replace
 
 from stretto.core.decoding import decode_json
@@ -29,6 +27,7 @@ from stretto.launch.hosts.admission import Admission, Application, admit
 from stretto.launch.hosts.run import HostStatus, Message, Run
 from stretto.launch.hosts.situation import Situation
 from stretto.transport import addresses
+from stretto.transport.cipher import make_cipher
 from stretto.transport.gateway import Gateway
 from stretto.transport.sockets import listen_tcp
 from stretto.transport.tls import make_certificate
@@ -37,6 +36,7 @@ _DECODING: Final = threading.Lock()
 """msgspec crashes if two threads decode a type for the first time."""
 LOST_SECONDS: Final = 8.0
 """A host that has been silent for so long is lost."""
+_PURPOSE: Final = "supervisors"
 _INTERVAL: Final = 1.0
 _TIMEOUT: Final = 2.0
 _MAX_BYTES: Final = 1 << 21
@@ -85,12 +85,8 @@ def apply(address: str, invitation: str, application: Application) -> Admission:
     return answer
 
 
-def _cipher(secret: str) -> Fernet:
-    return Fernet(base64.urlsafe_b64encode(hmac.digest(secret.encode(), b"supervisors", "sha256")))
-
-
 def _send(sock: socket.socket, message: msgspec.Struct, secret: str) -> None:
-    sock.sendall(_cipher(secret).encrypt(msgspec.json.encode(message)) + b"\n")
+    sock.sendall(make_cipher(secret, _PURPOSE).encrypt(msgspec.json.encode(message)) + b"\n")
 
 
 def _read_line(sock: socket.socket) -> bytes:
@@ -104,7 +100,7 @@ def _read_line(sock: socket.socket) -> bytes:
 
 def _decode(line: bytes, secret: str, kind: type[_Kind]) -> _Kind | None:
     with contextlib.suppress(InvalidToken, msgspec.MsgspecError), _DECODING:
-        return decode_json(_cipher(secret).decrypt(line), kind)
+        return decode_json(make_cipher(secret, _PURPOSE).decrypt(line), kind)
     return None
 
 

@@ -39,7 +39,7 @@ class PeerReport(Struct, frozen=True, kw_only=True):
     Attributes:
         visits: it has reached this machine.
         facts: its description; None if this machine could not reach it.
-        secret: whether it has the same secret; None if one of the two has none.
+        secret: whether it has the same secret; None if that is unknown.
         way: the connection to it.
         ways: what it has measured itself, by address.
         visitors: the machines that have reached it.
@@ -60,6 +60,10 @@ def network_findings(own: MachineInfo, own_address: str, peers: Sequence[PeerRep
     hubs = [own_address] * all(peer.visits for peer in peers)
     hubs += [peer.address for peer in peers if everyone <= {peer.address, *peer.visitors}]
     for peer in peers:
+        if peer.secret is False:
+            remedy = "give every machine the same secret, and the same version"
+            yield Finding("bad", f"{peer.address} has another secret, or an earlier Stretto", remedy)
+            continue
         if peer.facts is None or peer.way is None:
             yield _describe_unreached(peer, port, hubs)
             continue
@@ -92,10 +96,6 @@ def _compare(own: MachineInfo, peer: PeerReport, way: LinkMeasurement) -> Iterat
             "note" if name == "python" else "bad",
             f"{peer.address} has {name} {peer_versions.get(name, 'unknown')}, this machine {own_versions[name]}",
             f"install the same {name} everywhere",
-        )
-    if peer.secret is False:
-        yield Finding(
-            "bad", f"{peer.address} has another secret", "copy the secret file from one machine to all others"
         )
     if abs(way.offset) > max(_MAX_CLOCK_OFFSET, way.delay):
         side = "ahead of" if way.offset > 0 else "behind"

@@ -19,7 +19,7 @@ from stretto.core.devices import device_name
 from stretto.core.linux import usable_cores
 from stretto.errors import StrettoError
 from stretto.transport import addresses
-from stretto.transport.secret import check_secret, read_secret
+from stretto.transport.secret import HOW_TO_CREATE, check_secret, read_secret
 
 _MIN_FILES: Final = 1024
 """Open files that a run with some dozens of agents needs at most."""
@@ -133,7 +133,8 @@ def machine_findings(info: MachineInfo, *, alone: bool) -> Iterator[Finding]:
             f"modprobe tcp_bbr; sysctl net.ipv4.tcp_allowed_congestion_control='{' '.join(info.congestion)} bbr'",
         )
     if info.secret and not alone:
-        yield Finding("bad", info.secret, "give every machine the same STRETTO_SECRET_FILE, or a cluster.toml")
+        remedy = f"give every machine the same STRETTO_SECRET or STRETTO_SECRET_FILE; {HOW_TO_CREATE}"
+        yield Finding("bad", f"the network is not checked, since {info.secret}", remedy)
 
 
 def _check_address(info: MachineInfo, *, alone: bool) -> Iterator[Finding]:

@@ -1,20 +1,19 @@
 """Machines check their connections to each other: each serves requests and sends requests to all others.
 
-    GET  /about?nonce=…   description of the machine, and a proof that it has the secret
-    GET  /time            its clock
-    POST /take            receives bytes, to measure the rate; one request at a time
-    GET  /ways            its own measurements, when they are complete, and which machines have reached it
+    GET  /about   description of the machine
+    GET  /time    its clock
+    POST /take    receives bytes, to measure the rate; one request at a time
+    GET  /ways    its own measurements, when they are complete, and which machines have reached it
 
+Each request needs a token that follows from the secret, and each answer is encrypted with that secret.
 The server remembers who has sent requests: a machine that reaches us but cannot be reached is open in one direction
 only.
 """
 
 from __future__ import annotations
 
-import hashlib
 import hmac
 import http.client
-import secrets
 import socket
 import sys
 import threading
@@ -24,16 +23,17 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from types import TracebackType
 from typing import Any, ClassVar, Final, Self
-from urllib.parse import parse_qs, urlsplit
 
 import msgspec
+from cryptography.fernet import InvalidToken
 
 from stretto.core.decoding import decode_json
 from stretto.errors import UsageError
 from stretto.monitoring.doctor.findings import LinkMeasurement, PeerReport
 from stretto.monitoring.doctor.machine import MachineInfo
 from stretto.transport.addresses import join, without_scope
-from stretto.transport.secret import read_secret
+from stretto.transport.cipher import make_cipher
+from stretto.transport.secret import check_secret, read_secret
 from stretto.transport.tcp_info import read_tcp_stats
 
 PORT: Final = 29410
@@ -53,12 +53,11 @@ class _Handler(BaseHTTPRequestHandler):
     check: ClassVar[NetworkCheck]
 
     def do_GET(self) -> None:
-        url = urlsplit(self.path)
-        self.check.visitors.add(without_scope(self.client_address[0]))
-        match url.path:
+        if not self._is_allowed():
+            return
+        match self.path:
             case "/about":
-                nonce = parse_qs(url.query).get("nonce", [""])[0]
-                self._answer(msgspec.json.encode([self.check.own, self.check.proof(nonce)]))
+                self._answer(msgspec.json.encode(self.check.own))
             case "/time":
                 self._answer(repr(self.check.clock()).encode())
             case "/ways":
@@ -69,6 +68,8 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         length = self.headers.get("Content-Length", "")
+        if not self._is_allowed():
+            return
         if not length.isdigit() or int(length) > _MAX_BYTES:
             self.send_error(400)
             return
@@ -78,7 +79,15 @@ class _Handler(BaseHTTPRequestHandler):
                 left -= len(block)
         self._answer(b"")
 
-    def _answer(self, body: bytes) -> None:
+    def _is_allowed(self) -> bool:
+        is_allowed = hmac.compare_digest(self.headers.get("Authorization", "").encode(), self.check.token.encode())
+        (self.check.visitors if is_allowed else self.check.refused).add(without_scope(self.client_address[0]))
+        if not is_allowed:
+            self.send_error(http.client.FORBIDDEN)
+        return is_allowed
+
+    def _answer(self, plain: bytes) -> None:
+        body = self.check.cipher.encrypt(plain)
         self.send_response(200)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
@@ -103,7 +112,7 @@ class NetworkCheck:
     A context manager. ``clock`` returns seconds since 1970.
 
     Raises:
-        UsageError: the port is in use.
+        UsageError: the port is in use, or there is no secret.
     """
 
     def __init__(
@@ -116,20 +125,20 @@ class NetworkCheck:
     ) -> None:
         self.own, self.others, self.clock = own, others, clock
         self.visitors: set[str] = set()
+        self.refused: set[str] = set()
         self.measured: dict[str, LinkMeasurement] = {}
         self.done = False
         self.taking = threading.Lock()
-        self._port, self._secret = port, _secret(environ)
+        self._port = port
+        secret = _find_secret(environ)
+        self.cipher = make_cipher(secret, "doctor")
+        self.token = f"Bearer {hmac.digest(secret.encode(), b'token of doctor', 'sha256').hex()}"
         handler: Callable[..., _Handler] = type("Handler", (_Handler,), {"check": self})
         try:
             self._server = _Server(("", port), handler)
         except OSError as e:
             raise UsageError(f"port {port} is in use ({e.strerror}); give another --port, the same everywhere") from e
         self._thread = threading.Thread(target=self._server.serve_forever, args=(0.1,), daemon=True)
-
-    def proof(self, nonce: str) -> str:
-        """Return a proof that this machine has the secret, without revealing it; "" if it has none."""
-        return hmac.digest(self._secret.encode(), nonce.encode(), hashlib.blake2s).hex() if self._secret else ""
 
     def check_peers(self, seconds: float, log_message: Callable[[str], None]) -> list[PeerReport]:
         """Check the connections to all others, and return the results with their own measurements.
@@ -162,22 +171,46 @@ class NetworkCheck:
         """Return the result for one machine, or None if it does not answer."""
         connection = http.client.HTTPConnection(join(other, self._port), timeout=_TIMEOUT)
         try:
-            nonce = secrets.token_hex(8)
-            about, proof = decode_json(_get(connection, f"/about?nonce={nonce}"), tuple[MachineInfo, str])
-            same_secret = hmac.compare_digest(proof, self.proof(nonce)) if proof and self._secret else None
+            about = decode_json(self._ask(connection, "/about"), MachineInfo)
             offset, trip = min((self._clock_offset(connection) for _ in range(_CLOCK_READINGS)), key=lambda one: one[1])
-            return PeerReport(
-                address=other, facts=about, secret=same_secret, way=_measure(connection, offset, trip), visits=True
-            )
+            way = self._measure(connection, offset, trip)
+            return PeerReport(address=other, facts=about, secret=True, way=way, visits=True)
+        except InvalidToken:
+            return PeerReport(address=other, secret=False, visits=True)
         except (OSError, http.client.HTTPException, msgspec.DecodeError, ValueError):
-            return None
+            has_other_secret = self.refused & _resolve(other)  # (then it may have ended already)
+            return PeerReport(address=other, secret=False, visits=True) if has_other_secret else None
         finally:
             connection.close()
+
+    def _ask(self, connection: http.client.HTTPConnection, path: str, body: bytes | None = None) -> bytes:
+        """Return the answer.
+
+        Raises:
+            InvalidToken: the other machine has another secret.
+        """
+        connection.request("GET" if body is None else "POST", path, body, {"Authorization": self.token})
+        answer = connection.getresponse()
+        if answer.status not in (http.client.OK, http.client.FORBIDDEN):
+            raise http.client.HTTPException(f"status {answer.status}")
+        return self.cipher.decrypt(answer.read(1 << 20))
+
+    def _measure(self, connection: http.client.HTTPConnection, offset: float, trip: float) -> LinkMeasurement:
+        size, rate = _FIRST_BYTES, 0.0
+        for _ in range(2):
+            begin = time.monotonic()
+            self._ask(connection, "/take", bytes(size))
+            rate = size / max(time.monotonic() - begin - trip, 1e-6)
+            size = int(min(_MAX_BYTES, max(_FIRST_BYTES, rate * _MEASURED_SECONDS)))
+        stats = read_tcp_stats(connection.sock, 0, 0)
+        return LinkMeasurement(
+            offset=offset, delay=stats.delay or trip / 2, rate=rate, lost=stats.retransmitted / max(1, stats.sent)
+        )
 
     def _clock_offset(self, connection: http.client.HTTPConnection) -> tuple[float, float]:
         """Return by how many seconds its clock is ahead, and the round-trip time (NTP: Mills, RFC 5905, section 8)."""
         begin = self.clock()
-        peer_time = float(_get(connection, "/time"))
+        peer_time = float(self._ask(connection, "/time"))
         end = self.clock()
         return peer_time - (begin + end) / 2, end - begin
 
@@ -186,8 +219,9 @@ class NetworkCheck:
         while reports.facts is not None and time.monotonic() < deadline + _TIMEOUT:
             connection = http.client.HTTPConnection(join(reports.address, self._port), timeout=_TIMEOUT)
             try:
-                found = decode_json(_get(connection, "/ways"), tuple[dict[str, LinkMeasurement], frozenset[str]] | None)
-            except (OSError, http.client.HTTPException, msgspec.DecodeError):
+                answer = self._ask(connection, "/ways")
+                found = decode_json(answer, tuple[dict[str, LinkMeasurement], frozenset[str]] | None)
+            except (OSError, http.client.HTTPException, msgspec.DecodeError, InvalidToken):
                 return reports  # it has finished already
             finally:
                 connection.close()
@@ -208,29 +242,6 @@ class NetworkCheck:
         self._thread.join()
 
 
-def _get(connection: http.client.HTTPConnection, path: str) -> bytes:
-    connection.request("GET", path)
-    answer = connection.getresponse()
-    body = answer.read(1 << 20)
-    if answer.status != 200:
-        raise http.client.HTTPException(f"status {answer.status}")
-    return body
-
-
-def _measure(connection: http.client.HTTPConnection, offset: float, trip: float) -> LinkMeasurement:
-    size, rate = _FIRST_BYTES, 0.0
-    for _ in range(2):
-        begin = time.monotonic()
-        connection.request("POST", "/take", bytes(size))
-        connection.getresponse().read()
-        rate = size / max(time.monotonic() - begin - trip, 1e-6)
-        size = int(min(_MAX_BYTES, max(_FIRST_BYTES, rate * _MEASURED_SECONDS)))
-    stats = read_tcp_stats(connection.sock, 0, 0)
-    return LinkMeasurement(
-        offset=offset, delay=stats.delay or trip / 2, rate=rate, lost=stats.retransmitted / max(1, stats.sent)
-    )
-
-
 def _resolve(host: str) -> set[str]:
     try:
         return {without_scope(str(entry[4][0])) for entry in socket.getaddrinfo(host, None)}
@@ -238,7 +249,7 @@ def _resolve(host: str) -> set[str]:
         return set()
 
 
-def _secret(environ: Mapping[str, str]) -> str:
+def _find_secret(environ: Mapping[str, str]) -> str:
     if environ.get("STRETTO_SECRET_FILE") and not environ.get("STRETTO_SECRET"):
         return read_secret(Path(environ["STRETTO_SECRET_FILE"]))
-    return environ.get("STRETTO_SECRET", "")
+    return check_secret(environ.get("STRETTO_SECRET", ""), "STRETTO_SECRET")
