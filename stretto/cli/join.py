@@ -10,7 +10,7 @@ import shutil
 import signal
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -27,6 +27,7 @@ from stretto.core.user_messages import Detail
 from stretto.errors import UsageError
 from stretto.hooks.data.choice import check_choice
 from stretto.hooks.settings import ALLREDUCE, ALLREDUCE_BY_BITS, Options
+from stretto.hooks.shared.environment import describe_variables
 from stretto.joined import local_runs
 from stretto.joined.backup.buckets import check_url, list_requirements
 from stretto.joined.backup.reporting import describe_plan
@@ -39,23 +40,22 @@ from stretto.joined.launcher import (
     check_options,
     check_unchanged,
     continuing,
-    describe_stop,
     launch_of,
     make_job,
-    mention_unfinished,
     resuming,
     resuming_from_bucket,
     run_imitated,
 )
 from stretto.joined.result import collecting, preparing
 from stretto.joined.result.places import check_place, folder_of
+from stretto.joined.same_command import OtherTraining
 from stretto.joined.strategy_option import check_strategy
 from stretto.launch.cluster_file import DEFAULT_PORT
 from stretto.launch.display import Display
 from stretto.launch.hosts import launcher
 from stretto.launch.hosts.installing import install_where_missing
 from stretto.launch.hosts.run import Host, Job, Run
-from stretto.launch.hosts.run_folder import RunFolder
+from stretto.launch.hosts.run_folder import RunFolder, known_runs
 from stretto.launch.hosts.script_files import changed_files, checksums_of_command
 from stretto.launch.local import LaunchOptions
 from stretto.launch.output import print_line
@@ -73,7 +73,7 @@ _SHORT_HELP: Final = """\
 Usage: stretto join [OPTIONS] [INVITATION] -- COMMAND...
 
 Run an unchanged PyTorch script so that it survives failures, on this machine or
-on several. On one machine, the same line continues an interrupted run.
+on several. The same line continues an interrupted run.
 
   stretto join --backup s3://bucket/runs --output out -- python train.py
   stretto join --hosts a,b,c --copy --output out -- python train.py
@@ -265,8 +265,8 @@ def join(invitation: str | None, **given: Any) -> None:
     Each machine runs the whole command on its part of the data. Stretto exchanges the gradients or the weights, and
     restarts a command that fails.
 
-    On one machine, the same line continues a run that was interrupted, from this disk or from --backup. After Ctrl-C
-    or an edit of the script, that takes --resume.
+    The same line continues a run that was interrupted, from the disks or from a backup, if the script begins as it did
+    at first. After Ctrl-C or an edit of the script, that takes --resume.
 
     \b
     stretto join --backup s3://bucket/runs --output out -- python train.py
@@ -296,7 +296,18 @@ def join(invitation: str | None, **given: Any) -> None:
             "To continue a run of this machine alone, leave --local out"
         )
     run = {"hosts": _run_on_hosts, "local": _imitate}.get(way, _run_invited)
-    sys.exit(run(launch, given))
+    sys.exit(_run_own_training(run, launch, given))
+
+
+def _run_own_training(run: Callable[[Launch, dict[str, Any]], int], launch: Launch, given: dict[str, Any]) -> int:
+    """If the run that the command continues proves to be another training, the command starts again without it."""
+    while True:
+        try:
+            return run(launch, given)
+        except OtherTraining as e:
+            if e.seed in (launch.options.seed, *launch.rejected):  # (something has changed while this job was running)
+                return e.exit_code
+            launch = replace(launch, rejected=launch.rejected | {e.seed: e.changed})
 
 
 _OPTIONS_OF_RUN: Final = (
@@ -412,6 +423,8 @@ def _make_launch(command: tuple[str, ...], given: dict[str, Any]) -> Launch:
         backup="" if given["backup"] is None else check_url(given["backup"]),
         backup_limit=limit or BACKUP_LIMIT,
         task=os.environ.get("SLURM_ARRAY_TASK_ID", ""),
+        variables=describe_variables(os.environ, options.seed),
+        accepts_changes=given["resume"],
     )
 
 
@@ -468,20 +481,15 @@ def _imitate(launch: Launch, given: dict[str, Any]) -> int:
     _check_division(launch, given)
     if launch.output:
         check_place(folder_of(launch, 0))
-    if given["resume_from"] is not None:
-        raise UsageError("--local keeps only the last run of a command; use --resume instead of --resume-from")
     options = _launch_options(machines, given)
+
+    def train(launch: Launch) -> int:
+        return run_imitated(launch, machines, options, _begin_event_log(launch), _make_display(given))
+
     if machines == 1:
         say("--local 1 restarts a crashed script, but saves no run for a later command. For that, leave --local out")
-        return run_imitated(launch, machines, options, _begin_event_log(launch), _make_display(given))
-    with local_runs.saving(launch, resumes=given["resume"]) as launch:
-        say(f"the run {'continues' if given['resume'] else 'begins'} on this machine, in {machines} copies")
-        code = run_imitated(launch, machines, options, _begin_event_log(launch), _make_display(given))
-        if not code:
-            local_runs.forget(launch)
-        elif code - 128 in (signal.SIGINT, signal.SIGTERM):
-            say(describe_stop(local_runs.find_saved_state(launch)))
-    return code
+        return train(launch)
+    return local_runs.run_saved(launch, train, (given["resume_from"] or "") if given["resume"] else None)
 
 
 def _find_gpus() -> tuple[str, ...]:
@@ -559,12 +567,9 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
             return former.outcome.exit_code
     if given["resume"]:
         launch = _resume_on_hosts(former, launch, name)
-    may_continue = machines == 1 and not given["resume"]
-    if may_continue:
-        needed = (former.name, *former.job.resumes) if former is not None else ()
-    else:
-        needed = launch.resumes if given["resume"] else _mention_unfinished(former, launch)
         on_hosts.finish_others(hosts, given["ssh"], but=launch.resumes)
+    elif given["detach"] and former is not None and former.outcome is not None and former.outcome.changed:
+        launch = replace(launch, rejected={launch_of(former).options.seed: former.outcome.changed})  # (nobody was here)
     job = replace(make_job(launch, options), outputs=preparing.find_outputs(launch, hosts, destination))
     if given["copy"]:
         preparing.mention_other_outputs(job, hosts)
@@ -579,13 +584,14 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
         )
     planned = launcher.plan_run(job, hosts, given["ssh"] or "ssh", copies=given["copy"], say=say)
     planned = replace(planned, launcher_files=checksums_of_command(launch.command), installs=given["install"])
-    if may_continue:
-        planned = _prepare_one_host(planned, destination, given)
-    else:
+    if given["resume"]:
         preparing.prepare(planned, destination, copies=given["copy"])
+    else:
+        planned = _continue_or_begin(planned, destination, given)
     if former is not None and given["resume"]:
         send_backup(planned)
         RunFolder(former.name, None).save(former)  # (only now it is certain that a lost run has a successor)
+    needed = (run.name for run in known_runs() if run.job.command == launch.command)
     mention_old_backups(but=(*needed, *planned.job.resumes))
     return _follow(planned, given, is_new=True)
 
@@ -601,12 +607,11 @@ def _find_former_run(launch: Launch, hosts: Sequence[Host], given: dict[str, Any
     return former, name
 
 
-def _prepare_one_host(run: Run, destination: Path | None, given: dict[str, Any]) -> Run:
-    """Return the run, which continues an interrupted one if the host still has the same script."""
-    former = alone.find_interrupted(launch_of(run), run)
-    if former is not None:
-        job = make_job(continuing(former.name, former.launch, launch_of(run)), run.job.options)
-        run = replace(run, job=replace(job, outputs=run.job.outputs))
+def _continue_or_begin(run: Run, destination: Path | None, given: dict[str, Any]) -> Run:
+    """Return the run, which continues an interrupted one if the hosts still have the same script."""
+    former, launch = alone.find_interrupted(launch_of(run), run)
+    job = make_job(launch if former is None else continuing(former.name, former.launch, launch), run.job.options)
+    run = replace(run, job=replace(job, outputs=run.job.outputs))
     on_hosts.finish_others(run.hosts, given["ssh"], but=run.job.resumes)
     preparing.prepare(run, destination, copies=given["copy"])
     if former is not None:
@@ -615,14 +620,6 @@ def _prepare_one_host(run: Run, destination: Path | None, given: dict[str, Any])
             raise UsageError(f"another job has just chosen to continue {former.display_name}; repeat the command")
         alone.close(former)
     return run
-
-
-def _mention_unfinished(former: Run | None, launch: Launch) -> tuple[str, ...]:
-    """Returns the runs whose backups the user may still want to continue."""
-    named = unfinished.mention_before_new_run(launch)
-    if former is not None and former.name not in named and former.outcome and former.outcome.kind == "stopped":
-        mention_unfinished(former)
-    return named
 
 
 def _resume_on_hosts(former: Run | None, launch: Launch, name: str) -> Launch:
@@ -682,4 +679,6 @@ def _follow(run: Run, given: dict[str, Any], *, is_new: bool) -> int:
     display.say(Detail(_describe_risk(run, is_attached=True)))
     code = _runs_on_hosts.follow(run, display, given["ssh"], is_new=is_new)
     on_hosts.finish(run.name, given["ssh"], given["fetch_to"])
+    if (outcome := (RunFolder(run.name, None).load() or run).outcome) is not None and outcome.changed:
+        raise OtherTraining(launch_of(run), outcome.changed, code)
     return code

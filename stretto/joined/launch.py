@@ -34,6 +34,10 @@ class Launch(Struct, frozen=True, kw_only=True):
         former_buckets: those of the runs in ``resumes``.
         task: its index in a job array, whose tasks may all have one command.
         saved_in: the folder of the saved states under ``--local``.
+        variables: digests of the environment in which the run began, by which a job finds its own run of a sweep.
+        accepts_changes: whether the user has asked to continue the run, even if the script now begins otherwise.
+        rejected: by their seeds, the runs that have proved to be other trainings, each with what has changed.
+        other_seeds: those of the runs of this command that are left to other jobs, and still need their files.
     """
 
     command: tuple[str, ...]
@@ -53,6 +57,10 @@ class Launch(Struct, frozen=True, kw_only=True):
     former_buckets: tuple[str, ...] = ()
     task: str = ""
     saved_in: str = ""
+    variables: dict[str, str] = {}
+    accepts_changes: bool = False
+    rejected: dict[int, tuple[str, ...]] = {}
+    other_seeds: tuple[int, ...] = ()
 
     @property
     def bucket(self) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import os
 import shlex
 import sys
 from collections.abc import Mapping, Sequence
@@ -16,6 +17,7 @@ from msgspec.structs import replace
 from stretto.core.decoding import decode_json
 from stretto.errors import ScriptFailed, UsageError
 from stretto.hooks.files.versions import remove_hidden_folders
+from stretto.hooks.shared.environment import describe_variables
 from stretto.joined.backup import buckets
 from stretto.joined.launch import SHARED_PATHS_VARIABLE, Launch
 from stretto.joined.saved.header import read_header
@@ -198,10 +200,6 @@ def mention_other_command(run: Run, command: tuple[str, ...]) -> None:
         say(f"{run.display_name} had another command. This one gets its weights and its place in the data")
 
 
-def mention_unfinished(run: Run) -> None:
-    say(f"a new run begins. To continue the last one instead, press Ctrl-C and add --resume-from {run.display_name}")
-
-
 def resuming(run: Run, launch: Launch) -> Launch:
     """Return the launch of a new run that begins with the saved state of one that has ended."""
     resumed = continuing(run.name, launch_of(run), launch)
@@ -223,6 +221,7 @@ def continuing(name: str, before: Launch, launch: Launch) -> Launch:
     return replace(
         launch,
         options=before.options,
+        variables=describe_variables(os.environ, before.options.seed) if launch.accepts_changes else before.variables,
         resumes=(name, *before.resumes),
         backup=launch.backup or before.bucket,
         former_buckets=tuple(sorted({before.bucket, *before.former_buckets} - {""})),

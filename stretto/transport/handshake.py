@@ -34,7 +34,7 @@ from typing import Final, Literal
 from stretto.core.words import own_words
 from stretto.errors import PeerLost, Refused, UsageError
 
-VERSION: Final = 10
+VERSION: Final = 11
 MAGIC: Final = b"STRETTO\n"
 ANYONE: Final = -1
 COORDINATOR: Final = -2

@@ -73,6 +73,8 @@ def join(tmp_path, monkeypatch, capfd):
     monkeypatch.setattr("stretto.joined.hosts.on_hosts._ask_hosts", lambda run, _: run)
     monkeypatch.setattr("stretto.joined.result.preparing._inspect_all", lambda _: {})
     monkeypatch.setattr("stretto.joined.result.calls.Hosts.gather_offers", lambda _: ({}, {}))
+    monkeypatch.setattr("stretto.joined.hosts.alone.Hosts", lambda *_: SimpleNamespace(ask=lambda *_: (True, 5)))
+    monkeypatch.setattr("stretto.joined.hosts.alone.is_running", lambda *_: False)
     monkeypatch.setattr("stretto.cli.join.send_backup", lambda _: None)
     monkeypatch.setattr("stretto.joined.backup.buckets._RUN_NAME", re.compile(r"run-\d+"))
     return run
@@ -233,7 +235,7 @@ def lost(request, join, tmp_path):
 
 def test_a_new_run_first_names_the_unfinished_backup_of_its_command(join, lost):
     said = join(f"{lost} -- sh")
-    assert re.search("^stretto: run-0 .* backup of step 20 .* --resume-from run-0$", said, re.MULTILINE)
+    assert re.search("^stretto: run-0 .* step 20 .* --resume-from run-0$", said, re.MULTILINE)
     assert said.startswith(("stretto: run-0", "\n    stretto join")) and "rm -r" not in said
     assert "--resume-from" not in join(f"{lost} -- sh other")
 
@@ -276,6 +278,7 @@ def test_the_same_command_in_another_folder_is_another_training(join, monkeypatc
 def test_a_resume_names_the_lost_run_when_nothing_is_left_of_the_new_one(join, monkeypatch):
     join("--hosts=a,b -- sh")
     back_up(20)
+    stop()
     join("--hosts=c,d -- sh")
     monkeypatch.setattr("stretto.joined.hosts.on_hosts._ask_hosts", lambda *_: None)
     assert "add --resume-from run-0" in join("--hosts=c,d --resume -- sh", is_refused=True)

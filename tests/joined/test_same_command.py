@@ -1,5 +1,6 @@
-"""Which run of one machine the same command continues. No supervisor starts: each run is interrupted at once."""
+"""Which run the same command continues. No supervisor starts: each run is interrupted at once."""
 
+import os
 import shutil
 import time
 from pathlib import Path
@@ -16,6 +17,8 @@ from stretto.joined.backup.store import BackupStore
 from stretto.joined.backup.upkeep import BucketUpkeep
 from stretto.joined.hosts import alone
 from stretto.joined.launcher import launch_of
+from stretto.joined.same_command import Choice
+from stretto.launch.hosts.run import Outcome
 from stretto.launch.hosts.run_folder import KEPT_STATES, RunFolder, known_runs
 
 pytestmark = pytest.mark.network
@@ -140,16 +143,46 @@ def test_of_two_jobs_that_choose_the_same_run_the_later_one_withdraws(job):
     assert dict(presence.read_labels(first.bucket)).keys() == {"run-0", "run-1"}
 
 
-def test_the_other_jobs_of_a_sweep_do_not_push_out_a_saved_state(job):
+@pytest.mark.parametrize(("options", "code"), [("", 143), ("", 1), ("", 130), ("--machines=2", 143)])
+def test_only_its_age_removes_the_saved_state_of_an_unfinished_run(job, options, code):
     for fold in range(KEPT_STATES + 2):
-        job(command=f"sh {fold}")
-    assert job(command="sh 0").resumes == ("run-0",)
+        job(options, command=f"sh {fold}", code=code)
+    assert RunFolder("run-0", 0).has_saved_state
+    os.utime(RunFolder("run-0", 0).saved_state, (0, 0))
+    job(command="sh other")
+    assert not RunFolder("run-0", 0).has_saved_state and RunFolder("run-1", 0).has_saved_state
 
 
-def test_a_new_host_continues_from_the_backup_of_the_launcher(join, monkeypatch):
-    monkeypatch.setattr(alone, "is_running", lambda *_: False)
-    join("--hosts=a -- sh")
+def test_several_machines_continue_a_run_that_has_failed_and_keep_its_invitation(job):
+    first, second = job("--machines=2", code=1), job("--machines=2", code=130)
+    assert second.resumes == ("run-0",) and second.run.invitation == first.run.invitation
+    assert not job("--machines=2").resumes
+
+
+@pytest.mark.parametrize("reason", ["its launcher got SIGTERM", ""])
+def test_the_same_hosts_continue_a_run_unless_the_user_has_stopped_it(join, reason):
+    join("--hosts=a,b -- sh")
+    outcome = Outcome(kind="stopped", exit_code=143, wall=0, reason=reason)
+    RunFolder("run-0", 0).save(replace(known_runs()[0], outcome=outcome))
+    assert ("run-0 continues" in join("--hosts=a,b -- sh")) == bool(reason)
+
+
+@pytest.mark.parametrize("moves", [False])
+def test_a_job_first_tries_the_run_that_began_with_its_own_variables(job, moves, monkeypatch):
+    for fold in "01":
+        monkeypatch.setenv("FOLD", fold)
+        with monkeypatch.context() as patch:
+            patch.setattr(Choice, "choose", lambda _: None)
+            job(moves=moves)
+    for fold in "01":
+        monkeypatch.setenv("FOLD", fold)
+        assert job(moves=moves).resumes == (f"run-{fold}",)
+
+
+@pytest.mark.parametrize(("old", "new"), [("a", "b"), ("a,b", "c,d")])
+def test_new_hosts_continue_from_the_backup_of_the_launcher(join, old, new):
+    join(f"--hosts={old} -- sh")
     write_backup(BackupStore(RunFolder("run-0", None).backup), "run-0", launch_of(known_runs()[0]), 7)
-    assert "run-0 continues" in join("--hosts=b -- sh")
+    assert "run-0 continues" in join(f"--hosts={new} -- sh")
     stop()
-    assert "run-0 was stopped" in join("--hosts=b -- sh")
+    assert "run-0 was stopped" in join(f"--hosts={new} -- sh")

@@ -1,4 +1,4 @@
-"""Decides which run of one machine the same command continues: one that was interrupted, and that no job trains.
+"""Finds the earlier runs of a command on this machine, in its bucket and on its hosts, for :mod:`..same_command`.
 
 Each job is a run of its own that names those before it, as with ``--resume``.
 """
@@ -11,13 +11,13 @@ import socket
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 
 from stretto.core.redaction import redact
-from stretto.errors import StrettoError, UsageError
+from stretto.errors import NetworkError, StrettoError, UsageError
 from stretto.joined.backup import presence
 from stretto.joined.backup.buckets import describe_needs
 from stretto.joined.backup.reporting import AT_HOME, find_at_home
@@ -29,47 +29,23 @@ from stretto.joined.launch import Launch
 from stretto.joined.launcher import is_same_training, launch_of, say
 from stretto.joined.result.calls import Hosts
 from stretto.joined.result.remote import AskWorth
+from stretto.joined.same_command import Choice, Former, Save, wait_for_first_steps, wait_while
 from stretto.joined.saved.header import Worth, read_header
+from stretto.launch.hosts import peers
+from stretto.launch.hosts.admission import Application
 from stretto.launch.hosts.folders import place_of
 from stretto.launch.hosts.launcher import is_running
-from stretto.launch.hosts.run import Outcome, Run, display_name_of
+from stretto.launch.hosts.run import Outcome, Run
 from stretto.launch.hosts.run_folder import RunFolder, known_runs
-from stretto.launch.hosts.script_files import changed_files
 
 LAUNCHER: Final = "launcher"
-_ENDING_SECONDS: Final = 180.0
-"""How long a job waits for one that is writing its last backup."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Former:
-    """An earlier run of this training. ``known`` is this machine's copy of it, if there is one."""
+def find_interrupted(launch: Launch, planned: Run | None = None) -> tuple[Former | None, Launch]:
+    """Return the run to continue, or say why a new one begins. The launch gets the runs that are left to other jobs.
 
-    name: str
-    launch: Launch
-    files: dict[str, str]
-    is_stopped: bool
-    is_finished: bool
-    known: Run | None = None
-
-    @property
-    def display_name(self) -> str:
-        return display_name_of(self.name, self.launch.resumes)
-
-
-@dataclass(frozen=True, slots=True, order=True)
-class _Save:
-    step: int
-    run: str
-    where: str
-    used: dict[str, str] = field(default_factory=dict, compare=False)
-
-    def __str__(self) -> str:
-        return f"step {self.step:,} is saved {self.where}"
-
-
-def find_interrupted(launch: Launch, planned: Run | None = None) -> Former | None:
-    """Return the run to continue, or say why a new one begins. ``planned`` is the new run under ``--hosts``.
+    Args:
+        planned: the new run under ``--hosts``.
 
     Raises:
         UsageError: the bucket cannot be read, and this machine has nothing to continue.
@@ -79,7 +55,7 @@ def find_interrupted(launch: Launch, planned: Run | None = None) -> Former | Non
         search.explain_new_run()
     elif search.problem:
         say(f"this machine cannot look for later work in {redact(launch.bucket)} ({search.problem})")
-    return found
+    return found, search.choice.launch
 
 
 def check_not_running(name: str, launch: Launch) -> None:
@@ -116,7 +92,7 @@ def close(former: Former, reason: str = "a later start continues it") -> None:
 
 
 class _Search:
-    """Looks on this machine, in the bucket, and on the host of ``--hosts``.
+    """Looks on this machine, in the bucket, and on the hosts of ``--hosts``.
 
     Attributes:
         problem: why the bucket could not be read, if so.
@@ -124,32 +100,24 @@ class _Search:
 
     def __init__(self, launch: Launch, planned: Run | None) -> None:
         self._launch = launch
-        self._places = [place_of(host) for host in planned.hosts] if planned else []
+        self._planned = planned
         self._ssh = planned.ssh if planned else None
-        self._files = planned.files | planned.launcher_files if planned else {}
-        self._remarks: list[str] = []
+        self.choice = Choice(launch, planned.files | planned.launcher_files if planned else {})
         self._lives: dict[str, bool] = {}
         self.problem = ""
 
     def choose(self) -> Former | None:
-        """Prefer a run of this working folder, and then the furthest one."""
-        found = [(former, save) for former in self._list_after_waits() if (save := self._examine(former))]
-        if not found:
-            return None
-        former, save = max(found, key=lambda one: (self._is_from_here(one[0].known), one[1]))
-        say(
-            f"{former.display_name} was interrupted, and continues: {save}. After Ctrl-C, the same command would "
-            "start anew"
-        )
-        if others := [other.display_name for other, _ in found if other is not former]:
-            say(f"also interrupted, and left for another job or for --resume-from: {', '.join(others)}")
-        return former
+        for former in self._list_after_waits():
+            self._examine(former)
+        return self.choice.choose()
 
     def _list_after_waits(self) -> list[Former]:
         """While this job waits to see whether a run lives, that may finish, or be stopped or continued."""
         while True:
             runs = self._list_last_runs()
             unknown = [one for one in runs if not (one.is_finished or one.is_stopped or one.name in self._lives)]
+            for one in unknown:
+                wait_for_first_steps(one, partial(_is_starting, one))
             self._lives |= {one.name: self.is_alive(one.name, one.known) for one in unknown}
             if all(self._lives[one.name] for one in unknown):
                 return runs
@@ -160,40 +128,20 @@ class _Search:
                 f"--backup: {self.problem}. Nothing was started, since that bucket may have a run to continue. This "
                 f"machine needs {describe_needs(self._launch)}"
             )
-        if self._remarks:
-            say(self._remarks[0])
-        if self.problem or not self._remarks:
+        if self.choice.remarks:
+            say(self.choice.remarks[0])
+        if self.problem or not self.choice.remarks:
             unfinished.mention_before_new_run(self._launch)
 
-    def _examine(self, former: Former) -> _Save | None:
-        """Return the work of a run that may be continued unasked."""
+    def _examine(self, former: Former) -> None:
         if former.is_finished:
-            self._remarks.append(f"{former.display_name} has finished this command, so a new run begins")
-            return None
-        if not former.is_stopped and self._lives[former.name]:
-            self._remarks.insert(
-                0, f"another job is training {former.display_name} with this command, so a new run begins"
-            )
-            return None
-        save = max(self._find_saves(former), default=None)
-        changed = ", ".join(sorted({*self._find_changes(former.files), *changed_files(save.used if save else {})}))
-        if save and not (former.is_stopped or changed):
-            return save
-        if save:
-            fate = "was stopped" if former.is_stopped else f"was interrupted before a change of {changed}"
-            self._remarks.append(
-                f"{former.display_name} {fate}, and {save}. A new run begins. To continue that one instead, press "
-                f"Ctrl-C and add --resume-from {former.display_name}"
-            )
-        elif not former.is_stopped:
-            self._remarks.append(f"{former.display_name} has left no saved step of this command, so a new run begins")
-        if self._launch.is_invited and not (former.is_stopped or self.problem):
-            close(former, "it was interrupted")
-        return None
-
-    def _find_changes(self, files: dict[str, str]) -> list[str]:
-        on_host = {name for name, checksum in files.items() if self._files.get(name, checksum) != checksum}
-        return sorted(on_host.union(changed_files(files)))
+            self.choice.add_finished(former)
+        elif not former.is_stopped and self._lives[former.name]:
+            self.choice.add_running(former)
+        else:
+            is_open = self.choice.add(former, max(self._find_saves(former), default=None))
+            if self._launch.is_invited and not (is_open or former.is_stopped or self.problem):
+                close(former, "it was interrupted")
 
     def _list_last_runs(self) -> list[Former]:
         """Return the runs of this training that no other run continues, the newest first."""
@@ -209,7 +157,7 @@ class _Search:
         except StrettoError as e:
             self.problem = str(e)
         found |= {
-            run.name: _from_copy(run, found.get(run.name))
+            run.name: _from_copy(run, found.get(run.name), is_from_here=self._is_from_here(run))
             for run in runs
             if run.name in found or self._is_from_here(run)
         }
@@ -221,10 +169,16 @@ class _Search:
         return Former(
             name=name,
             launch=replace(
-                self._launch, options=label.options, output=label.output, resumes=label.resumes, task=label.task
+                self._launch,
+                options=label.options,
+                output=label.output,
+                resumes=label.resumes,
+                task=label.task,
+                machines=1,
             ),
             files=label.files,
             is_stopped=label.is_stopped,
+            is_from_here=False,
             is_finished=presence.in_time(lambda: has_finished(self._launch.bucket, name)),
         )
 
@@ -238,7 +192,7 @@ class _Search:
     def is_alive(self, name: str, known: Run | None) -> bool:
         """A lock answers at once, but not every shared disk shows it to other machines."""
         if known is not None and known.is_invited:
-            if _outlasts_wait(RunFolder(name, 0)):
+            if _outlasts_wait(RunFolder(name, 0)) or (known.outcome is None and _has_member(known)):
                 return True
             if [host.machine for host in known.hosts] == [socket.gethostname()]:
                 return False
@@ -253,31 +207,29 @@ class _Search:
             self.problem = str(e)
             return False
 
-    def _find_saves(self, former: Former) -> Iterator[_Save]:
+    def _find_saves(self, former: Former) -> Iterator[Save]:
         names = (former.name, *former.launch.resumes)
         if self._launch.is_invited:
-            yield from _find_on_disk(names)
+            yield from _find_on_disk(names, has_others=former.launch.machines > 1)
         elif backup := find_at_home(names):
-            yield _Save(backup.global_step, former.name, AT_HOME, backup.used)
-        elif former.known is not None and place_of(former.known.hosts[0]) in self._places:
-            _, step = Hosts(former.known, self._ssh).ask(0, AskWorth(names), Worth)
-            if step > 0:
-                yield _Save(step, former.name, f"on {former.known.hosts[0].name}")
+            yield Save(backup.global_step, former.name, AT_HOME, backup.used)
+        elif self._planned is not None:
+            yield from _find_on_hosts(former, self._planned)
         for url in filter(None, {former.launch.bucket, *former.launch.former_buckets}):
             if not self.problem and (save := self._find_in_bucket(url, names)):
                 yield save
 
-    def _find_in_bucket(self, url: str, names: Sequence[str]) -> _Save | None:
+    def _find_in_bucket(self, url: str, names: Sequence[str]) -> Save | None:
         backups = filter(None, (BackupStore.in_bucket(url, name).find() for name in names))
         try:
             backup = presence.in_time(lambda: next(backups, None))
         except StrettoError as e:
             self.problem = str(e)
             return None
-        return None if backup is None else _Save(backup.global_step, backup.run, f"in {redact(url)}", backup.used)
+        return None if backup is None else Save(backup.global_step, backup.run, f"in {redact(url)}", backup.used)
 
 
-def _from_copy(run: Run, in_bucket: Former | None) -> Former:
+def _from_copy(run: Run, in_bucket: Former | None, *, is_from_here: bool) -> Former:
     """A launcher may have missed the end of its run, which the bucket knows."""
     return Former(
         name=run.name,
@@ -285,24 +237,53 @@ def _from_copy(run: Run, in_bucket: Former | None) -> Former:
         files=run.files | run.launcher_files,
         is_stopped=run.is_stopped_by_user or RunFolder(run.name, 0).had_ctrl_c,
         is_finished=not is_unfinished(run) or (in_bucket is not None and in_bucket.is_finished),
+        is_from_here=is_from_here,
         known=run,
     )
 
 
-def _find_on_disk(names: Sequence[str]) -> Iterator[_Save]:
+def _is_starting(former: Former) -> bool:
+    """Return whether a job on this disk has taken the run, and has yet to save it."""
+    folder = RunFolder(former.name, 0)
+    return bool(former.launch.resumes) and former.launch.is_invited and folder.is_running and not folder.has_saved_state
+
+
+def _find_on_hosts(former: Former, planned: Run) -> Iterator[Save]:
+    """Ask those of the new hosts that have had the run."""
+    places = set(map(place_of, former.known.hosts if former.known else ()))
+    for index, host in enumerate(planned.hosts):
+        if host.agents and place_of(host) in places:
+            _, step = Hosts(planned, None).ask(index, AskWorth((former.name, *former.launch.resumes)), Worth)
+            if step > 0:
+                yield Save(step, former.name, f"on {host.name}")
+
+
+def _find_on_disk(names: Sequence[str], *, has_others: bool) -> Iterator[Save]:
+    """If the state of this machine is damaged, another one may have a whole one."""
     for folder in (RunFolder(name, 0) for name in names):
         if folder.has_saved_state:
             try:
-                yield _Save(read_header(folder.saved_state).total_steps, folder.name, AT_HOME, folder.used_files)
+                yield Save(read_header(folder.saved_state).total_steps, folder.name, AT_HOME, folder.used_files)
             except OSError as e:
-                say(f"the saved state of {folder.name} is of no use: {e}")
+                if has_others:
+                    yield Save(0, folder.name, AT_HOME)
+                else:
+                    say(f"the saved state of {folder.name} is of no use: {e}")
 
 
 def _outlasts_wait(folder: RunFolder) -> bool:
     """Return whether a run trains here. Wait for one that is ending."""
-    deadline = time.monotonic() + _ENDING_SECONDS
-    if folder.is_running and folder.read_note("exit"):
-        say("waiting for the previous job to save its work")
-        while folder.is_running and time.monotonic() < deadline:
-            time.sleep(0.1)
+    wait_while(
+        lambda: folder.is_running and bool(folder.read_note("exit")), "waiting for the previous job to save its work"
+    )
     return folder.is_running
+
+
+def _has_member(run: Run) -> bool:
+    """Return whether another machine of a run with an invitation takes part in it."""
+    for address in (address for host in run.hosts[1:] for address in host.candidates):
+        with suppress(NetworkError):
+            answer = peers.apply(address, run.invitation, Application()).run
+            if answer.name == run.name and answer.outcome is None:
+                return True
+    return False

@@ -40,13 +40,13 @@ from stretto.joined.launcher import (
     launch_of,
     make_job,
     mention_other_command,
-    mention_unfinished,
     resuming,
     resuming_from_bucket,
     say,
 )
 from stretto.joined.result.handover import survey
 from stretto.joined.result.places import check_place, folder_of
+from stretto.joined.same_command import Former, OtherTraining
 from stretto.launch.agent_process import RestartPolicy
 from stretto.launch.cluster_file import DEFAULT_PORT
 from stretto.launch.display import Display
@@ -132,7 +132,11 @@ def invitation_line(run: Run) -> str:
 
 
 def take_part(request: Request, display: Display) -> int:
-    """Run this machine until its part ends, and return the exit code."""
+    """Run this machine until its part ends, and return the exit code.
+
+    Raises:
+        OtherTraining: the script is not the training of the run that it was to continue.
+    """
     while True:
         with ExitStack() as claims:
             former = _claim_former_place(request, claims)
@@ -152,14 +156,22 @@ def take_part(request: Request, display: Display) -> int:
                 return 0
             if missing:
                 say(missing)
-            place = _choose_alone(request, former, claims) if request.is_alone else _choose_place(request, former)
+            place = _choose_alone(request, former) if request.is_alone else _choose_place(request, former)
+            place = place or _continue_or_begin(request, former, claims)
             try:
-                return _run(place, claims, display, request)
+                return _check_training(place, _run(place, claims, display, request))
             except ScriptFailed:
                 if _has_place(place.folder.load() or place.run, place) and not place.folder.read_note("successor"):
                     raise
         if request.invitation is None:
             raise UsageError("the run went on without this machine; stretto invite on a member prints a line to join")
+
+
+def _check_training(place: _Place, code: int) -> int:
+    """Return the exit code, unless the script is another training than the run has saved."""
+    if (outcome := (place.folder.load() or place.run).outcome) is not None and outcome.changed:
+        raise OtherTraining(launch_of(place.run), outcome.changed, code)
+    return code
 
 
 def attach(run: Run, display: Display) -> int:
@@ -241,33 +253,45 @@ def _is_meant(place: _Place, request: Request) -> bool:
     return place.index == 0 and is_same_training(launch_of(place.run), request.launch)
 
 
-def _choose_alone(request: Request, former: _Place | None, claims: ExitStack) -> _Place:
+def _choose_alone(request: Request, former: _Place | None) -> _Place | None:
     """Machines that were added may have trained on, so such a run has the rules of several machines."""
     if former is not None and former.run.size > 1 and _can_return(request, former):
         return _choose_place(request, former)
-    if request.resumes:
-        place = _choose_place(request, former)
-        returns = former is not None and former.run.name == place.run.name
-        alone.check_not_running(place.run.name if returns else place.run.job.resumes[0], request.launch)
-        return _Place(replace(place.run, launcher_files=checksums_of_command(request.launch.command)), place.index)
+    if not request.resumes or (place := _choose_place(request, former)) is None:
+        return None
+    returns = former is not None and former.run.name == place.run.name
+    alone.check_not_running(place.run.name if returns else place.run.job.resumes[0], request.launch)
+    return _Place(replace(place.run, launcher_files=checksums_of_command(request.launch.command)), place.index)
+
+
+def _continue_or_begin(request: Request, former: _Place | None, claims: ExitStack) -> _Place:
+    """Return the first place of a new run, which continues an interrupted one if there is any."""
     for _ in range(_CLAIMS):
         claims.close()
-        if (found := alone.find_interrupted(request.launch)) is None:
-            return _begin(request, request.launch)
-        if (successor := _succeed(request, found, claims)) is not None:
-            return successor
+        found, launch = alone.find_interrupted(request.launch)
+        if found is None:
+            return _keep_invitation(request, _begin(request, launch), former)
+        if (successor := _succeed(request, found, launch, claims)) is not None:
+            return _keep_invitation(request, successor, former)
         say(f"another job wants {found.display_name} too, so this one looks again")
         time.sleep(random.uniform(0.5, 3))
     raise UsageError("another job holds the interrupted run of this command; end that job, and repeat the command")
 
 
-def _succeed(request: Request, former: alone.Former, claims: ExitStack) -> _Place | None:
+def _keep_invitation(request: Request, place: _Place, former: _Place | None) -> _Place:
+    """The machines that have come for a run which was another training wait with its invitation."""
+    if request.invitation or former is None or launch_of(former.run).options.seed not in request.launch.rejected:
+        return place
+    return _Place(replace(place.run, invitation=former.run.invitation), place.index)
+
+
+def _succeed(request: Request, former: Former, launch: Launch, claims: ExitStack) -> _Place | None:
     """Return a run that continues this one, unless another job is quicker."""
     folder = RunFolder(former.name, 0)
     if folder.path.exists() and claims.enter_context(folder.lock("terminal")) is None:
         return None
     resumed = former.known if former.known is not None and former.known.is_invited else None
-    run = _begin(request, continuing(former.name, former.launch, request.launch), resumed).run
+    run = _begin(request, continuing(former.name, former.launch, launch), resumed).run
     run = replace(run, files=former.files)
     if not alone.claim(run):
         return None
@@ -291,7 +315,8 @@ def _needs_successor(request: Request, former: _Place) -> bool:
     return not former.folder.is_running and _find_run(current_invitation(former.run), waits=False) is None
 
 
-def _choose_place(request: Request, former: _Place | None) -> _Place:
+def _choose_place(request: Request, former: _Place | None) -> _Place | None:
+    """Return None if this is the first machine, and has no run to return to, and none that it is told to resume."""
     can_return = former is not None and _can_return(request, former) and not _needs_successor(request, former)
     if request.invitation is not None:
         answer = _find_run(request.invitation, waits=not can_return and request.index != 0)
@@ -316,10 +341,7 @@ def _choose_place(request: Request, former: _Place | None) -> _Place:
         )
     if former is not None and request.resumes:
         return _begin(request, resuming(former.run, request.launch), former.run)
-    mentioned = unfinished.mention_before_new_run(request.launch)
-    if former is not None and former.folder.has_saved_state and former.run.name not in mentioned:
-        mention_unfinished(former.run)
-    return _begin(request, request.launch)
+    return None
 
 
 def _find_run(invitation: Invitation, *, waits: bool) -> tuple[str, Admission] | None:
@@ -405,7 +427,7 @@ def _enter(request: Request, former: _Place | None, address: str, answer: Admiss
     if (index := answer.run.index_of(host.identity)) is None:
         raise UsageError(answer.refusal)
     is_home = former is not None and former.run.name == run.name and launch_of(former.run).is_home
-    run = _with_own_job(answer.run, request, is_home=is_home or request.index == 0)
+    run = _with_own_job(answer.run, request, is_home=is_home or request.index == 0, follows_resume=True)
     say(f"this machine has joined {run.display_name}")
     if former is not None and former.folder.has_saved_state and former.run.name not in (run.name, *run.job.resumes):
         say(f"that run does not continue {former.run.display_name}, whose weights stretto weights can still write here")
@@ -441,12 +463,14 @@ def _return_to(request: Request, former: _Place) -> _Place:
     return _Place(run, former.index)
 
 
-def _with_own_job(run: Run, request: Request, *, is_home: bool) -> Run:
+def _with_own_job(run: Run, request: Request, *, is_home: bool, follows_resume: bool = False) -> Run:
     """Return the run with the command of this machine, and with what the first machine has chosen for all."""
     chosen = launch_of(run)
     own = request.launch
     own = replace(own, options=chosen.options, machines=chosen.machines, resumes=chosen.resumes, is_home=is_home)
     own = replace(own, backup=chosen.backup, backup_limit=chosen.backup_limit, former_buckets=chosen.former_buckets)
+    accepts_changes = own.accepts_changes or (follows_resume and chosen.accepts_changes)
+    own = replace(own, variables=chosen.variables, accepts_changes=accepts_changes)
     own = replace(own, output=chosen.output and (own.output or chosen.output))
     options = LaunchOptions(restarts=own.restarts, min_agents=request.options.min_agents or run.job.options.min_agents)
     return replace(run, job=make_job(own, options))

@@ -9,6 +9,7 @@ import signal
 import sys
 import threading
 import time
+from pathlib import Path
 from queue import SimpleQueue
 from typing import Final
 
@@ -17,6 +18,7 @@ if __name__ == "__main__":
     for _number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):  # (the imports take seconds)
         signal.signal(_number, lambda *_: None)
 
+import msgspec
 import torch
 
 from stretto.core.decoding import decode_json
@@ -25,14 +27,18 @@ from stretto.core.logging import logger
 from stretto.core.signals import FOR_SCRIPTS
 from stretto.core.user_messages import CommonWarning, report
 from stretto.errors import DataError, StrettoError, TurnedAway, UsageError
+from stretto.hooks.shared.first_steps import Mismatch
 from stretto.joined.launch import Launch
+from stretto.joined.local_runs import CHANGED
 from stretto.joined.machine.adapter import Connection
 from stretto.joined.machine.disk import ThisDisk
 from stretto.joined.machine.driver import make_machine
 from stretto.joined.machine.script import RunningScript
 from stretto.joined.protocol.machine import Machine
-from stretto.joined.protocol.start import CommandFailed
-from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder
+from stretto.joined.protocol.start import CommandFailed, NotTheSavedTraining
+from stretto.joined.same_command import describe_mismatch
+from stretto.launch.hosts.run import display_name_of
+from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder, replace_file
 from stretto.launch.process_groups import adopt_orphans
 
 _LEAVE_SECONDS: Final = 5.0
@@ -131,6 +137,17 @@ def _let_failed_machine_exit_first(stop: _Stop, failure: CommandFailed) -> None:
     report(CommonWarning(str(failure)))
 
 
+def _report_mismatch(mismatch: Mismatch, launch: Launch, folder: RunFolder | None) -> None:
+    """Tell the user, and the launcher, which may give the script a run of its own."""
+    changed = msgspec.json.encode(mismatch.changed)
+    if folder is not None:
+        folder.write_note("changed", changed.decode())
+    elif launch.saved_in:
+        replace_file(Path(launch.saved_in, CHANGED), changed)
+    name = Path(launch.saved_in).parent.name if folder is None else display_name_of(folder.name, launch.resumes)
+    report(CommonWarning(describe_mismatch(mismatch, name)))
+
+
 def main(launch: Launch) -> int:
     """Take part in the run that the environment describes, and return the exit code."""
     stop = _Stop()
@@ -148,6 +165,9 @@ def main(launch: Launch) -> int:
         if folder is not None:
             _pass_on_warnings(folder, stop.disk)
         code = stop.rounds.run()
+    except NotTheSavedTraining as e:
+        _report_mismatch(e.mismatch, launch, folder)
+        code = e.exit_code
     except StrettoError as e:
         if isinstance(e, CommandFailed) and folder is not None and not (launch.resumes or folder.has_saved_state):
             folder.write_note("untrained", "yes")

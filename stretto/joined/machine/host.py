@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -22,6 +22,7 @@ from stretto.joined.machine import working_folder
 from stretto.joined.machine.command import names_machine
 from stretto.joined.machine.continuation import Continuation
 from stretto.joined.machine.earlier_files import remove_unused_folders, set_aside
+from stretto.joined.machine.first_steps import FIRST_STEPS, FirstSteps
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.script import RunningScript
 from stretto.joined.machine.speeds import Speeds
@@ -61,6 +62,7 @@ class ThisHost:
         run = os.environ.get(RUN_VARIABLE)
         own = RunFolder(run, label).path if run else Path(os.environ["STRETTO_STATE"], f"machine-{label}")
         self.continuation = Continuation(launch, own / SCRIPT_FOLDER)
+        self._first_steps_folder = own / SCRIPT_FOLDER / FIRST_STEPS
         self.saved_buffers: dict[str, Buffer] = {}
         self.speaks_for_all = launch.is_invited
         self._role = Role()
@@ -107,7 +109,9 @@ class ThisHost:
     def keep_speed(self, machine: int, config: RunConfig, measured: float) -> None:
         self._speeds.keep(machine, config, measured)
 
-    def start_script(self, machine: int, config: RunConfig, briefing: Briefing) -> RunningScript:
+    def start_script(
+        self, machine: int, config: RunConfig, briefing: Briefing, values: Mapping[str, str] | None = None
+    ) -> RunningScript:
         if self.speaks_for_all and config.machines > 1:
             report(Detail(f"this is machine {machine} of machines 0 to {config.machines - 1}"))
         if config.machines > 1 and not (config.stages or self.mark):
@@ -122,6 +126,7 @@ class ThisHost:
             self._memory,
             briefing,
             continuation=self.continuation,
+            first_steps=None if values is None else self._prepare_first_steps(values, config),
             leads=self._role.is_shown,
             failed_at=reached,
             predecessors=0 if self.script is None else self.script.predecessors + bool(self.script.exit_code),
@@ -129,6 +134,10 @@ class ThisHost:
         script.buffers = self.buffers
         self.script = script
         return script
+
+    def _prepare_first_steps(self, values: Mapping[str, str], config: RunConfig) -> FirstSteps:
+        accepts = self._launch.accepts_changes
+        return FirstSteps(self._first_steps_folder, values, config.options.seed, accepts_changes=accepts)
 
     @property
     def has_files_of_first_start(self) -> bool:

@@ -34,12 +34,14 @@ from stretto.hooks.messages.rounds import (
     StateTensor,
     Write,
 )
+from stretto.hooks.shared.first_steps import Mismatch
 from stretto.hooks.shared.tiles import Precision
 from stretto.joined.launch import Launch
 from stretto.joined.machine import working_folder
 from stretto.joined.machine.command import Command, find_free_port
 from stretto.joined.machine.continuation import Continuation
 from stretto.joined.machine.earlier_files import close_undo_log, open_undo_log
+from stretto.joined.machine.first_steps import FirstSteps
 from stretto.joined.machine.life_cycle import LifeCycle
 from stretto.joined.machine.local_files import CopyFiles
 from stretto.joined.machine.memory import SharedMemory
@@ -92,6 +94,7 @@ class RunningScript:
         briefing: Briefing,
         *,
         continuation: Continuation | None = None,
+        first_steps: FirstSteps | None = None,
         is_dry_run: bool = False,
         leads: bool = False,
         failed_at: int = 0,
@@ -120,9 +123,10 @@ class RunningScript:
         self.names: dict[str, str] = {}
         self.buffers: dict[str, Buffer] = {}
         self._step_seconds = deque[float](maxlen=_MEASURED_ROUNDS)
-        self.start()
+        self.start(first_steps)
 
-    def start(self) -> None:
+    def start(self, first_steps: FirstSteps | None = None) -> None:
+        self._first_steps = first_steps
         self._ranks = Ranks(self._memory.file)
         port = 0 if self._launch.gpus is None else find_free_port()
         self._told: Briefing | None = None
@@ -131,6 +135,7 @@ class RunningScript:
         self._shortcuts.on_start()
         disabled = (*settings.disabled_shortcuts, *self._shortcuts.disabled)
         settings = replace(settings, shortcut_file=self._shortcuts.path, disabled_shortcuts=disabled)
+        settings = replace(settings, first_steps=None if first_steps is None else first_steps.config)
         if self._is_dry_run:
             settings = replace(settings, is_dry_run=True, begins_apart=False, fractions=(1.0,))
         self._memory.reset_steps()
@@ -172,6 +177,10 @@ class RunningScript:
     @property
     def reason_to_train_again(self) -> str:
         return "" if self._continuation is None or self._is_terminated else self._continuation.read_request()
+
+    @property
+    def mismatch(self) -> Mismatch | None:
+        return None if self._first_steps is None else self._first_steps.read_mismatch()
 
     def set_leading(self, leads: bool) -> None:
         """Say whether the paths that all copies of ``--local`` write show the files of this one."""
@@ -271,7 +280,8 @@ class RunningScript:
         if self.report is not None:  # (a rank has ended while it waited)
             self.report = None
             self._memory.reset_steps(has_stepped=True)
-        if self._ranks.have_ended and self.reason_to_train_again:  # (a shell script would go on)
+        has_ended = self._ranks.have_ended or self._command.exit_code is not None
+        if has_ended and (self.reason_to_train_again or self.mismatch):  # (a shell script would go on)
             self._kill(os.EX_TEMPFAIL)
         elif (code := self._command.exit_code) is not None:
             if self._memory.pop_unfinished() and not code:
@@ -362,6 +372,7 @@ class RunningScript:
             parts=first.parts,
             deviation=next((arrival.deviation for arrival in arrivals if arrival.deviation), None),
             finished_process=finished,
+            first_steps={} if self._first_steps is None else self._first_steps.read_records(),
             hides_gradients=any(arrival.hides_gradients for arrival in arrivals),
             former_machines=working_folder.load_machines() if is_first else 0,
         )

@@ -46,7 +46,7 @@ from stretto.joined.protocol.reporting.summary import describe_end, describe_res
 from stretto.joined.protocol.reporting.sync_modes import find_deviation, summarize_model
 from stretto.joined.protocol.rounds import Rounds
 from stretto.joined.protocol.run_state import RunState
-from stretto.joined.protocol.start import Start, ended_early
+from stretto.joined.protocol.start import Start, check_same_training, ended_early
 from stretto.joined.protocol.status import RUNNING, Participant, Status, find_participants
 from stretto.joined.protocol.successors import find_successor
 from stretto.joined.protocol.sync.link_monitor import LinkMonitor
@@ -335,6 +335,7 @@ class Machine:
         while any(status.lacks_state for status in statuses):
             statuses = self._share_state(statuses)
         self._informed = {status.label for status in statuses}
+        check_same_training(statuses)
         if any(status.state in ("finished", "failed") for status in statuses):
             self._settle_saved(loads=True)
         statuses = self._follow_assignment(statuses)
@@ -401,7 +402,9 @@ class Machine:
                 briefing = leadership.brief(machine, self.state, config)
                 if self._saved is not None:
                     briefing = dataclasses.replace(briefing, history_step=self._saved.history_step)
-                started = self._host.start_script(machine, config, briefing)
+                joins_others = self.state.round and any(s.state in ("stepping", "waiting", "ending") for s in statuses)
+                values = None if joins_others else self.state.values
+                started = self._host.start_script(machine, config, briefing, values)
                 self._sync_points = SyncPoints(started, self._weights, self._disk)
         self._restart_if_due(statuses)
         return statuses
@@ -507,6 +510,8 @@ class Machine:
         self._disk.record.share(self._group, statuses, self.state.leader)
         resuming.share_past(self.state, self._group, self._disk, participants, self.script)
         before = data_checks.remember_datasets(self.state, participants)
+        for one in (one for one in participants if one.report.first_steps):
+            before = events.keep_values(before, one.report.first_steps)
         if division_of(self._weights.config).needs_probe(before, statuses, participants):
             before = events.update(before, delay=self._start.measure_delay())
             step = max(one.global_step for one in participants)

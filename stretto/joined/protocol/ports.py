@@ -9,6 +9,7 @@ from stretto.core.user_messages import UserMessage
 from stretto.hooks.messages.gradients import Gradients, Proceed, WriteGradients
 from stretto.hooks.messages.leader import Answer, Briefing, Question, RecordPiece, TrainingHistory
 from stretto.hooks.messages.rounds import Resume, StateTensor
+from stretto.hooks.shared.first_steps import Mismatch
 from stretto.hooks.shared.tiles import Precision, TileLayout
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunConfig
@@ -131,6 +132,8 @@ class Script(Protocol):
 
     @property
     def reason_to_train_again(self) -> str: ...
+    @property
+    def mismatch(self) -> Mismatch | None: ...
 
     def adopt_history(self, history: TrainingHistory) -> None: ...
 
@@ -256,7 +259,11 @@ class Host(Protocol):
     def on_script(self, state: State) -> None: ...
     def find_speed(self) -> Speed: ...
     def keep_speed(self, machine: int, config: RunConfig, measured: float) -> None: ...
-    def start_script(self, machine: int, config: RunConfig, briefing: Briefing) -> Script: ...
+    def start_script(
+        self, machine: int, config: RunConfig, briefing: Briefing, values: Mapping[str, str] | None = None
+    ) -> Script:
+        """With the ``values`` of the run, the script records its first steps, or compares them with those there."""
+
     @property
     def has_files_of_first_start(self) -> bool: ...
     def discard_first_start(self, *, with_set_up: bool = False) -> None: ...

@@ -9,8 +9,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from stretto.core.user_messages import Detail
-from stretto.errors import StrettoError, UsageError
+from stretto.errors import Disagreement, StrettoError, UsageError
 from stretto.hooks.settings import Options
+from stretto.hooks.shared.first_steps import Mismatch
 from stretto.hooks.shared.reasons import Reason
 from stretto.joined.protocol import checks, events, frozen, shares
 from stretto.joined.protocol.divisions import division_of, settle_division
@@ -146,6 +147,20 @@ def ended_early(status: Status) -> StrettoError:
         "together. stretto join needs a torch.optim.Optimizer, in a Python that gets the command's PYTHONPATH: not in "
         "a container, and not with python -I, -E or -S"
     )
+
+
+def check_same_training(statuses: Sequence[Status]) -> None:
+    """Raise NotTheSavedTraining if a script has found that. Some machines may not know what has changed."""
+    if found := [status.mismatch for status in statuses if status.mismatch is not None]:
+        raise NotTheSavedTraining(max(found, key=lambda mismatch: bool(mismatch.changed)))
+
+
+class NotTheSavedTraining(Disagreement):
+    """A script has not begun as it did at the first start of the run."""
+
+    def __init__(self, mismatch: Mismatch) -> None:
+        super().__init__(f"the script is not the training that the run has saved: {mismatch}")
+        self.mismatch = mismatch
 
 
 class CommandFailed(StrettoError):

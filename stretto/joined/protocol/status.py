@@ -12,6 +12,7 @@ from stretto.hooks.messages.data import DataState
 from stretto.hooks.messages.gradients import Gradients
 from stretto.hooks.messages.leader import Question
 from stretto.hooks.messages.rounds import Rates, StepParts, Work
+from stretto.hooks.shared.first_steps import Mismatch
 from stretto.hooks.shared.reasons import Reason
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunState
@@ -54,6 +55,7 @@ class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
         idle: the tensors that it has trained before, and has kept frozen since the last round.
         optimizers: those whose tensors it has trained since the last round.
         frozen: in its first report, the packed description of its frozen weights.
+        first_steps: the records of its first steps that the run lacks, by their topics.
         former_machines: in its first report, the number of machines that trained in its folder last time; else 0.
     """
 
@@ -89,6 +91,7 @@ class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
     hides_gradients: bool = False
     deviation: Reason | None = None
     finished_process: str = ""
+    first_steps: dict[str, str] = {}
 
     @property
     def initial_checksums(self) -> list[int]:
@@ -120,6 +123,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
         suspects: if its script has failed, the shortcuts that it had come to.
         may_restart: whether its script has failed in a way that need not repeat.
         reason_to_train_again: why its script has failed, if a replay cannot give it what it trains on.
+        mismatch: why its script has ended, if that is not the training which the run has saved.
         record_end: how far it has the record of the script's reads; None once that is full.
         checksum: that of the model with which its script has ended; 0 if that is not known.
         folder: in which its script has run, if that has finished.
@@ -154,6 +158,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
     suspects: frozenset[str] = frozenset()
     may_restart: bool = False
     reason_to_train_again: str = ""
+    mismatch: Mismatch | None = None
     record_end: int | None = -1
     checksum: int = 0
     folder: str = ""

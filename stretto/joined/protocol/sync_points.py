@@ -68,7 +68,8 @@ class SyncPoints:
         if report.is_first:
             self._earlier_steps = 0
             self._record_end = -1
-        self.report = replace(report, steps=report.steps + self._earlier_steps)
+        records = {topic: text for topic, text in report.first_steps.items() if state.values.get(topic) != text}
+        self.report = replace(report, steps=report.steps + self._earlier_steps, first_steps=records)
         self._global_step = script.global_step
         corrections = self._corrections
         self._corrections = {}
@@ -105,6 +106,7 @@ class SyncPoints:
             return replace(status, state="waiting", global_step=self._global_step)
         status = replace(status, gradients=script.gradients, question=script.question)
         if script.state == "failed":
+            status = replace(status, mismatch=script.mismatch)
             status = replace(status, suspects=script.suspects, may_restart=script.may_have_successor)
             status = replace(status, reason_to_train_again=script.reason_to_train_again)
         if script.state == "finished":

@@ -8,8 +8,10 @@ import sys
 import time
 from typing import Final, Self
 
+from stretto.core.decoding import decode_json
 from stretto.core.redaction import redact
 from stretto.core.user_messages import TrainingWaits
+from stretto.errors import Disagreement
 from stretto.launch.agent_process import AgentProcess
 from stretto.launch.hosts.run import AgentState, AgentStatus, HostStatus, Outcome, Run
 from stretto.launch.hosts.run_folder import HOST_VARIABLE, RUN_VARIABLE, THREADS_VARIABLE, RunFolder
@@ -109,6 +111,16 @@ class HostAgents:
     def failure(self, host: str) -> Outcome | None:
         """Return the end of the run if a script has failed here."""
         error = self.supervisor.error
+        if not self.has_process and (changed := self._folder.read_note("changed")):
+            return Outcome(
+                kind="failed",
+                exit_code=Disagreement.exit_code,
+                wall=time.time(),
+                reason="the script did not begin as it did at the first start of the run",
+                cause=tuple(self._cause[-_MAX_CAUSE_LINES:]),
+                is_before_training=True,
+                changed=decode_json(changed, tuple[str, ...]),
+            )
         if error is None or isinstance(error, NobodyLeft) or self._run.is_invited:
             return None
         cause = self._cause[:1] + self._cause[1:][-_MAX_CAUSE_LINES:]

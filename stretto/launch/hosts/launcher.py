@@ -311,7 +311,7 @@ def attach(
                     forget_closed_terminal()
                     show(f"stretto: {run.display_name} keeps running; see stretto status, logs, attach and stop", True)
                     return 128 + number
-                is_preempted = number == signal.SIGTERM and bool(run.job.command) and run.size == 1
+                is_preempted = number == signal.SIGTERM and bool(run.job.command)
                 _request_stop(client, show, 128 + number, reason="its launcher got SIGTERM" * is_preempted)
     reporter.report([])
     return _exit_code(client, display, has_run=has_run)
@@ -344,6 +344,9 @@ def stop(run: Run, display: Display, ssh: str | None = None, *, at_once: bool = 
             raise NetworkError(f"nothing was stopped. {'. '.join(map(str, client.errors.values()))}")
         if client.run.outcome is None or at_once:
             _request_stop(client, show, 128 + signal.SIGTERM, at_once=at_once)
+        elif run.job.command and client.run.outcome.kind != "finished":  # (or the same command would continue it)
+            outcome = Outcome(kind="stopped", exit_code=128 + signal.SIGTERM, wall=time.time())
+            client.update(replace(client.run, outcome=outcome))
         reporter = Reporter(client, display)
         with collect_signals(signal.SIGINT) as received:
             patience = time.monotonic() + _AWAY_SECONDS

@@ -156,6 +156,7 @@ class Outcome(Struct, frozen=True, kw_only=True):
         cause: the lines that show the error of the script.
         first_host: the host that had rank 0 when the run finished, or the final model of ``stretto join``.
         is_before_training: whether a command has failed before its first steps. Then there is nothing to rescue.
+        changed: what has made the command of ``stretto join`` another training than the one that the run has saved.
     """
 
     kind: Literal["finished", "stopped", "failed"]
@@ -165,6 +166,7 @@ class Outcome(Struct, frozen=True, kw_only=True):
     cause: tuple[str, ...] = ()
     first_host: int | None = None
     is_before_training: bool = False
+    changed: tuple[str, ...] = ()
 
 
 def display_name_of(name: str, resumes: Sequence[str]) -> str:
@@ -336,7 +338,9 @@ class Run(Struct, frozen=True, kw_only=True):
             comings_and_goings=dict(Counter(self.comings_and_goings) | Counter(other.comings_and_goings)),
             agreed=dict(Counter(self.agreed) | Counter(other.agreed)),
             attempt=max(self.attempt, other.attempt, key=lambda attempt: (attempt.key, attempt.founders)),
-            outcome=min(outcomes, key=lambda one: (_PRECEDENCE.index(one.kind), one.wall), default=None),
+            outcome=min(
+                outcomes, key=lambda one: (_PRECEDENCE.index(one.kind), bool(one.reason), one.wall), default=None
+            ),
             ends_at_once=self.ends_at_once or other.ends_at_once,
             saving_error=max(self.saving_error, other.saving_error),
             succeeded=self.succeeded | other.succeeded,

@@ -49,9 +49,9 @@ from stretto.transport.addresses import machine_id
 KEPT: Final = 20
 """Number of runs that are kept after they have ended."""
 KEPT_STATES: Final = 3
-"""Number of earlier runs that keep their saved states, and of those that keep their final weights."""
-_REQUEUE_SECONDS: Final = 30 * 24 * 3600.0
-"""An interrupted run of one machine keeps its saved state for so long, however many other jobs share the disk."""
+"""Number of earlier runs that keep their final weights, and of those that keep their saved states at any age."""
+_KEPT_SECONDS: Final = 30 * 24 * 3600.0
+"""An unfinished run keeps its saved state for so long, however many other jobs share the disk."""
 _SAVED_STATE: Final = "saved.safetensors"
 _FINAL_WEIGHTS: Final = "final.safetensors"
 _BACKUP: Final = "backup"
@@ -67,6 +67,19 @@ HOST_VARIABLE: Final = "STRETTO_HOST_NAME"
 """Tells it what the user calls its host."""
 FIND_RUNS: Final = 'cat "${XDG_STATE_HOME:-$HOME/.local/state}"/stretto/hosts/*/*/run.json 2>/dev/null; true'
 """A shell command that prints all copies of runs on a machine, one a line."""
+_NOTES_OF_START: Final = (
+    "pid",
+    "bar",
+    "exit",
+    "relays",
+    "successor",
+    "result",
+    "copy",
+    "left",
+    "warning",
+    "untrained",
+    "changed",
+)
 _BLOCK_BYTES: Final = 1 << 20
 _LINE: Final = re.compile(r"([0-9-]{10}T[0-9:.]{12}\+00:00) ([a-z-]+) (.*)", re.DOTALL)
 
@@ -85,6 +98,7 @@ Note: TypeAlias = Literal[
     "used",
     "warning",
     "untrained",
+    "changed",
 ]
 """``pid``: of the supervisor. On an invited machine, ``identity``: that of its host;
 ``exit``: the code with which it has left the run; ``relays``: its supervisor stays for the others;
@@ -92,7 +106,8 @@ Note: TypeAlias = Literal[
 final model; ``copy``: it can supply that model; ``open``: the user has yet to get the result;
 ``bar``: the unfinished line of its command, if that is shown; ``origin``: the working folder of the launcher;
 ``warning``: a signal that is meant for the script; ``used``: see :attr:`RunFolder.used_files`;
-``untrained``: a command has failed before the first steps of the run.
+``untrained``: a command has failed before the first steps of the run;
+``changed``: the script has not begun as at first, and this JSON lists what it has read that differs too.
 """
 
 
@@ -156,7 +171,7 @@ class RunFolder:
 
     def start_supervisor(self, lock: int) -> subprocess.Popen[bytes]:
         """Start the supervisor without a terminal, and pass the lock on to it."""
-        for note in ("pid", "bar", "exit", "relays", "successor", "result", "copy", "left", "warning", "untrained"):
+        for note in _NOTES_OF_START:
             (self.path / note).unlink(missing_ok=True)
         with (self.path / "lock").open("ab", buffering=0) as starts:
             starts.write(f"{time.time():.0f}\n".encode())
@@ -404,12 +419,14 @@ def remove_old_runs(but: Container[str] = ()) -> None:
 
 
 def remove_old_weights(but: Container[str] = ()) -> None:
-    queued = {name for run in known_runs() if _awaits_next_job(run) for name in (run.name, *run.job.resumes)}
-    for files in (saved_states(), final_weights()):
+    """The saved state of an unfinished run goes only by its age, since it may be the only one."""
+    finished = {name for run in known_runs() if _has_finished(run) for name in (run.name, *run.job.resumes)}
+    states = saved_states()
+    needed = {name for name, paths in states.items() if name not in finished and not all(map(is_expired, paths))}
+    for files, kept in ((states, needed), (final_weights(), set())):
         idle = [name for name in files if not any(folder.is_running for folder in host_folders(name).values())]
-        for name in sorted((name for name in idle if name not in but and name not in queued), reverse=True)[
-            KEPT_STATES:
-        ]:
+        older = sorted((name for name in idle if name not in but), reverse=True)[KEPT_STATES:]
+        for name in set(older) - kept:
             for path in files[name]:
                 _remove_weights(path)
                 shutil.rmtree(path.with_name(_OUTGOING), ignore_errors=True)
@@ -418,10 +435,13 @@ def remove_old_weights(but: Container[str] = ()) -> None:
                     path.parent.parent.rmdir()
 
 
-def _awaits_next_job(run: Run) -> bool:
+def _has_finished(run: Run) -> bool:
+    return run.outcome is not None and run.outcome.first_host is not None
+
+
+def is_expired(saved_state: Path) -> bool:
     with contextlib.suppress(OSError):
-        age = time.time() - RunFolder(run.name, 0).path.stat().st_mtime
-        return run.size == 1 and age < _REQUEUE_SECONDS and may_be_running(run)
+        return time.time() - saved_state.stat().st_mtime > _KEPT_SECONDS
     return False
 
 

@@ -76,7 +76,7 @@ class ToyHost:
     def find_speed(self) -> Speed:
         return Speed(given=self._observer.training.shares[self._process.label])
 
-    def start_script(self, machine: int, config: RunConfig, briefing: Briefing) -> ToyScript:
+    def start_script(self, machine: int, config: RunConfig, briefing: Briefing, values: object = None) -> ToyScript:
         self.script = ToyScript(
             machine, config, briefing, partial(self._start_command, machine), self._memory, self._timer
         )

@@ -173,6 +173,10 @@ class ToyScript:
         return ""
 
     @property
+    def mismatch(self) -> None:
+        return None
+
+    @property
     def may_have_successor(self) -> bool:
         """An exception would come back."""
         return self.exit_code == KILLED and not self._life.is_given_up
