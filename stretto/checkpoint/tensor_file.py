@@ -10,17 +10,30 @@ import os
 import tempfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
-import torch
 from torch import Tensor
 
 from stretto.checkpoint.safetensors_file import DTYPE_CODES
-from stretto.checkpoint.state_tree import as_bytes, dtype_named
+from stretto.checkpoint.state_tree import as_bytes
 from stretto.errors import DataError
 
-_MAX_HEADER_BYTES: Final = 100_000_000
-"""The limit of the safetensors package."""
+
+def save_small(path: Path, tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> None:
+    """Writes a file, which appears when it is complete. It copies the tensors, so they may be tied.
+
+    Raises:
+        OSError: it cannot be written.
+    """
+    from safetensors import SafetensorError  # noqa: PLC0415  (stretto join starts without it)
+    from safetensors.torch import save_file  # noqa: PLC0415
+
+    try:
+        save_file(
+            {name: x.detach().contiguous().to("cpu", copy=True) for name, x in tensors.items()}, path, dict(metadata)
+        )
+    except SafetensorError as e:
+        raise OSError(str(e)) from e
 
 
 def write_tensors(
@@ -31,10 +44,10 @@ def write_tensors(
     before_sync: Callable[[Path], None] | None = None,
     amend: Callable[[], Mapping[str, str]] | None = None,
 ) -> None:
-    """Writes a file, which appears when it is complete.
+    """Writes a large file, which appears when it is complete. Other threads run meanwhile.
 
     Args:
-        before_sync: if given, that holds after a power cut too. It gets the complete file under its former name.
+        before_sync: if given, that holds after a power cut too. It gets the complete file under its temporary name.
         amend: returns entries of the metadata once the tensors are written. Each replaces one of the same length.
 
     Raises:
@@ -75,25 +88,12 @@ def read_tensors(path: Path) -> tuple[dict[str, Tensor], dict[str, str]]:
     Raises:
         DataError: it cannot be read, or is damaged or no safetensors file.
     """
+    from safetensors import SafetensorError, safe_open  # noqa: PLC0415
+
     try:
-        with path.open("rb") as file:
-            length = int.from_bytes(file.read(8), "little")
-            header = json.loads(file.read(length)) if 2 <= length <= _MAX_HEADER_BYTES else None
-        size = path.stat().st_size
-        if not isinstance(header, dict):
-            raise DataError(f"{path} is no safetensors file")
-        content = torch.from_file(str(path), shared=False, size=size, dtype=torch.uint8)[8 + length :]
-        metadata = header.pop("__metadata__", {})
-        return {name: _view(content, **entry) for name, entry in header.items()}, metadata
+        with safe_open(path, "pt") as file:
+            return file.get_tensors(), file.metadata() or {}
     except OSError as e:
-        raise DataError(f"cannot read {path}: {e.strerror}") from e
-    except (ValueError, TypeError, KeyError, RuntimeError, AttributeError, RecursionError) as e:
+        raise DataError(f"cannot read {path}: {e}") from e
+    except (SafetensorError, RuntimeError) as e:
         raise DataError(f"{path} is damaged or no safetensors file: {e}") from e
-
-
-def _view(content: Tensor, dtype: str, shape: list[int], data_offsets: list[int]) -> Tensor:
-    begin, end = data_offsets
-    name = {code: name for name, code in DTYPE_CODES.items()}[dtype]
-    if not 0 <= begin <= end <= len(content):
-        raise ValueError("it is truncated")
-    return content[begin:end].view(dtype_named(name)).view(shape)

@@ -10,7 +10,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from stretto.checkpoint.tensor_file import read_tensors, write_tensors
+from stretto.checkpoint.tensor_file import read_tensors, save_small
 from stretto.core.logging import logger
 from stretto.errors import DataError, Disagreement, UsageError
 from stretto.federated.hints import some
@@ -95,7 +95,7 @@ def write_weights(weights: Mapping[str, Tensor], path: str) -> None:
     """
     try:
         if Path(path).suffix == ".safetensors":
-            write_tensors(Path(path), weights, {"format": "pt"})
+            save_small(Path(path), weights, {"format": "pt"})
         else:
             with open(path, "wb") as file:
                 torch.save(weights, file)

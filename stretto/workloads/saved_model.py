@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from stretto.checkpoint import Checkpoint, CheckpointStorage, unflatten
 from stretto.checkpoint.state_tree import tensor_entries
-from stretto.checkpoint.tensor_file import read_tensors, write_tensors
+from stretto.checkpoint.tensor_file import read_tensors, save_small
 from stretto.core.decoding import decode_json
 from stretto.core.logging import logger
 from stretto.core.redaction import redact
@@ -87,9 +87,9 @@ class SavedModel:
 def write(path: Path, description: Description, model: nn.Module) -> None:
     """Writes a model. If that is not possible, a message says so."""
     try:
-        write_tensors(path, model.state_dict(), {"format": "pt", _METADATA: description.to_text()})
+        save_small(path, model.state_dict(), {"format": "pt", _METADATA: description.to_text()})
     except OSError as e:
-        logger.warning("the trained model is not saved: cannot write %s: %s", path, e.strerror)
+        logger.warning("the trained model is not saved: cannot write %s: %s", path, e)
 
 
 def write_page(path: Path, page: str) -> None:

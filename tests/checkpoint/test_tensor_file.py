@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from safetensors.torch import load_file, save_file
 
-from stretto.checkpoint.tensor_file import read_tensors, write_tensors
+from stretto.checkpoint.tensor_file import read_tensors, save_small, write_tensors
 from stretto.errors import DataError
 
 TENSORS = {
@@ -20,10 +21,12 @@ TENSORS = {
     "number": torch.tensor(7),
     "half": torch.ones(5, dtype=torch.bfloat16),
 }
+TENSORS["tied"] = TENSORS["half"]
 
 
-def test_tensors_are_read_as_they_were_written(tmp_path: Path) -> None:
-    write_tensors(tmp_path / "x", TENSORS, {"what": "é"})
+@pytest.mark.parametrize("write", [write_tensors, save_small])
+def test_tensors_are_read_as_they_were_written(tmp_path: Path, write: Callable[..., None]) -> None:
+    write(tmp_path / "x", TENSORS, {"what": "é"})
     found, metadata = read_tensors(tmp_path / "x")
     assert metadata == {"what": "é"}
     for tensors in (found, load_file(tmp_path / "x")):
