@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import hashlib
 import http.client
-import os
-import tempfile
-import urllib.request
+import socket
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+
+from torch.hub import download_url_to_file
 
 from stretto.errors import DataError
 from stretto.workloads.phases import phase
@@ -72,37 +72,18 @@ def fetch(file: Remote, mirrors: Sequence[str], folder: Path) -> None:
     failures = []
     for mirror in mirrors:
         try:
-            content = _download(mirror + file.name, file.size)
-        except (OSError, http.client.HTTPException) as e:
+            return _download(mirror + file.name, file, folder)
+        except (OSError, http.client.HTTPException, RuntimeError) as e:  # (RuntimeError: the checksum is wrong)
             failures.append(f"{mirror}: {e}")
-            continue
-        found = hashlib.sha256(content).hexdigest()
-        if found == file.sha256:
-            return _write(content, folder / file.name)
-        failures.append(f"{mirror}: wrong content (sha256 {found[:12]}…, expected {file.sha256[:12]}…)")
     raise DataError(f"cannot download {file.name}; copy it to a folder and give --data FOLDER ({'; '.join(failures)})")
 
 
-def _download(url: str, size: int) -> bytes:
-    request = urllib.request.Request(url, headers={"User-Agent": "stretto"})
-    content = bytearray()
-    with phase(f"downloading {url}", size) as progress, urllib.request.urlopen(request, timeout=TIMEOUT) as answer:
-        while chunk := answer.read(min(1 << 16, size + 1 - len(content))):
-            content += chunk
-            progress.done = len(content)
-    return bytes(content)
-
-
-def _write(content: bytes, path: Path) -> None:
+def _download(url: str, file: Remote, folder: Path) -> None:
+    folder.mkdir(parents=True, exist_ok=True)
+    timeout = socket.getdefaulttimeout()
+    socket.setdefaulttimeout(TIMEOUT)  # (torch.hub takes none)
     try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        handle, name = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
-    except OSError as e:
-        raise DataError(f"cannot write {path}: {e.strerror}; give the folder of the data with --data FOLDER") from e
-    try:
-        with os.fdopen(handle, "wb") as file:
-            file.write(content)
-        os.replace(name, path)
-    except OSError as e:
-        Path(name).unlink(missing_ok=True)
-        raise DataError(f"cannot write {path}: {e.strerror}") from e
+        with phase(f"downloading {url} ({file.size / 1e6:.1f} MB)"):
+            download_url_to_file(url, str(folder / file.name), hash_prefix=file.sha256, progress=False)
+    finally:
+        socket.setdefaulttimeout(timeout)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import gzip
 import hashlib
-import io
 import math
 import os
+import socket
 import struct
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -114,7 +114,7 @@ def test_missing_and_damaged_files_are_downloaded_from_the_first_working_mirror(
 
 def test_a_mirror_with_wrong_content_is_skipped(source: Source, tmp_path: Path) -> None:
     (tmp_path / "mirror" / "labels.gz").write_bytes(b"evil labels")
-    with pytest.raises(DataError, match=r"cannot download labels.gz.*--data FOLDER.*wrong content"):
+    with pytest.raises(DataError, match=r"cannot download labels.gz.*--data FOLDER.*invalid hash value"):
         locate(source, tmp_path / "cache")
     assert not (tmp_path / "cache" / "toys" / "labels.gz").exists()
 
@@ -489,8 +489,10 @@ def given(name: str) -> Path:
     return Path(found)
 
 
-def test_downloads_have_a_timeout_and_a_size_limit(monkeypatch: pytest.MonkeyPatch, source: Source) -> None:
-    asked: list[Any] = []
-    monkeypatch.setattr(download.urllib.request, "urlopen", lambda *a, **k: asked.append(k) or io.BytesIO(bytes(99)))
-    assert len(download._download("http://nowhere/x", 10)) == 11
-    assert asked == [{"timeout": download.TIMEOUT}]
+def test_a_silent_mirror_is_given_up(monkeypatch: pytest.MonkeyPatch, source: Source, tmp_path: Path) -> None:
+    monkeypatch.setattr(download, "TIMEOUT", 0.05)
+    monkeypatch.setenv("no_proxy", "*")
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        mirrors = (f"http://127.0.0.1:{silent.getsockname()[1]}/", *source.mirrors)
+        folder = locate(Source(source.name, source.files, mirrors), tmp_path / "cache")
+    assert {p.read_bytes() for p in folder.iterdir()} == set(SMALL) and socket.getdefaulttimeout() is None
