@@ -50,6 +50,11 @@ def decimal_commas(text: str) -> str:
         table(lambda t: f"{t:%Y-%m-%d},{t.hour}", "dteday,hr,load"),
         table(lambda t: f"{t:%Y-%m-%d},{t.hour}.0", "dteday,hr,load"),
         table(lambda t: f"{t:%d %b %Y %H:%M}"),
+        table(lambda t: f"{t:%Y.%m.%d %H:%M}"),
+        table(lambda t: f"{t + timedelta(hours=1):%a %b %d %Y %H:%M:%S} GMT+0100"),
+        table(lambda t: f"{t} UTC"),
+        table(lambda t: f"{t:%d.%m.%y %H}"),
+        table(lambda t: f"120530,12.5,May,{t}", "a,b,c,d,load"),
         decimal_commas(table(lambda t: f"{t:%d/%m/%Y};{t:%H.%M.%S}", "Date,Time,load", ";")),
         table(lambda t: f"7,{t}", "id,time,load"),
         decimal_commas(table(lambda t: f"{t:%d.%m.%Y};{t:%H:%M}", "Datum,Uhrzeit,load", ";")),
@@ -127,6 +132,7 @@ def test_rows_can_be_in_any_order_and_hours_can_be_missing() -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
+        (table(lambda t: f"{t.date()},{t.hour or ''}", "date,hour,load"), r"x.csv, line 21: expected a time"),
         (table(lambda t: "x"), r"x.csv, line 2: no column has a time such as"),
         (table(str).replace("2024-01-31 05:00:00", "yesterday"), r"x.csv, line 26: expected a time in .*'yesterday'"),
         (table(str).replace(",12.0", ",12a"), r"x.csv, line 26: expected a number in column 'load', found '12a'"),

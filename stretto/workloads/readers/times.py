@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Sequence
-from datetime import UTC, datetime, timedelta
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from functools import partial
 from itertools import pairwise
 from typing import Final, TypeAlias
+
+from dateutil import parser
 
 from stretto.errors import DataError
 from stretto.workloads.readers.choices import NONE, Choices, Role, named_column, simplify
@@ -18,16 +21,20 @@ HOUR: Final = timedelta(hours=1)
 TIME: Final = "time"
 """The role of the columns. Several are joined with ``+``: a date and an hour, or year, month, day and hour."""
 
-_DAYS: Final = (
-    *("%Y-%m-%d", "%Y/%m/%d", "%Y%m%d", "%d.%m.%Y", "%d/%m/%Y", "%m/%d/%Y", "%d-%m-%Y", "%m-%d-%Y"),
-    *("%d.%m.%y", "%d/%m/%y", "%m/%d/%y"),
-    *("%d %b %Y", "%d %B %Y", "%d-%b-%Y", "%b %d, %Y", "%B %d, %Y"),
-)
-_TIMES: Final = (" %H:%M", " %H:%M:%S", " %H.%M.%S", " %I:%M %p", " %I:%M:%S %p", " %H", "%H", "")
 _NAMES: Final = ("timestamp", "datetime", "date time", "time", "date", "ds", "dteday", "datum", "zeit")
 _HOUR: Final = Role(TIME, ("hour", "hr", "time", "uhrzeit", "stunde", "heure", "hora", "ora"))
 _DATE_PARTS: Final = (("year", "yr", "jahr"), ("month", "mo", "monat"), ("day", "dy", "tag"), _HOUR.usual)
 _END_OF_DAY: Final = re.compile(r"(?<=\d[ T])24(?=([:.]00){0,2}($|[Z+-]))")
+_REWRITES: Final = (
+    (re.compile(r"(^\d{8}(?=\d\d$)|\d(?= )) ?(\d\d?)$"), r"\1 \2:00"),
+    (re.compile(r" (\d\d?)\.(\d\d)\.(\d\d)$"), r" \1:\2:\3"),
+    (re.compile(r"(GMT|UTC)(?=[-+])"), ""),
+)
+"""What dateutil does not read, or reads otherwise: an hour alone, ``13.00.00``, and the sign of ``GMT+1``."""
+_NUMBER: Final = re.compile(r"[-+]?(?!\d{8}$)\d+([.,]\d+)?")
+"""dateutil takes many numbers for dates. Only those like ``20240131`` are."""
+_NO_DATE: Final = datetime(4, 1, 1)
+"""dateutil takes from it what a text lacks."""
 _EARLIEST_SECOND: Final = 10**8
 """Smaller numbers are not seconds since 1970."""
 _DAY_ZERO: Final = datetime(1899, 12, 30)
@@ -93,17 +100,17 @@ def _date(text: str) -> str:
 
 
 def _joined(table: Table, columns: Sequence[int]) -> list[str]:
-    """Returns the time of each row as one text."""
+    """Returns the time of each row as one text. An empty hour makes it invalid, and not midnight."""
     if len(columns) == 1:
         return table.column(columns[0])
     fields = ([row[i].removesuffix(".0") for i in columns] for row in table.rows)
-    return [f"{_date('-'.join(day))} {hour}" for *day, hour in fields]
+    return [f"{_date('-'.join(day))} {hour.zfill(2) if hour else '?'}" for *day, hour in fields]
 
 
 def _parsers(text: str, *, day_numbers: bool = True) -> Iterator[_Parse]:
     """Yields the functions that parse ``text`` as a time. ``day_numbers`` could be values as well."""
-    formats = (_strptime(day + time) for day in _DAYS for time in _TIMES)
-    for parse in (_parse_iso, _parse_seconds, *([_parse_day_number] if day_numbers else []), *formats):
+    dates = (partial(_parse_date, is_day_first=is_day_first) for is_day_first in (False, True))
+    for parse in (*dates, _parse_seconds, *([_parse_day_number] if day_numbers else [])):
         try:
             _parse(parse, text)
         except (ValueError, OverflowError):
@@ -117,14 +124,22 @@ def _parse(parse: _Parse, text: str) -> datetime:
     return parse(text) + timedelta(days)
 
 
-def _strptime(form: str) -> _Parse:
-    return lambda text: datetime.strptime(text, form)
+def _parse_date(text: str, *, is_day_first: bool) -> datetime:
+    """Parses a date, with or without a time. The name of a time zone other than UTC is ignored."""
+    for form, usual in _REWRITES:
+        text = form.sub(usual, text)
+    if _NUMBER.fullmatch(text):
+        raise ValueError("a number is no date")
+    with suppress(ValueError):  # (it is faster, and its month always comes first)
+        return datetime.fromisoformat(text)
+    time = parser.parse(text, dayfirst=is_day_first, default=_NO_DATE, tzinfos=_time_zone)
+    if time.year == _NO_DATE.year:
+        raise ValueError("the year is missing")
+    return time
 
 
-def _parse_iso(text: str) -> datetime:
-    if text.isdecimal():
-        raise ValueError("a number is no time in ISO format")
-    return datetime.fromisoformat(re.sub(r" ?UTC$", "Z", text))
+def _time_zone(name: str | None, offset: int | None) -> tzinfo | None:
+    return None if offset is None else timezone(timedelta(seconds=offset))
 
 
 def _parse_seconds(text: str) -> datetime:
@@ -144,7 +159,7 @@ def _parse_day_number(text: str) -> datetime:
 
 
 def _parse_all(texts: Sequence[str], table: Table) -> list[datetime]:
-    """Parses all times in the same format.
+    """Parses all times in the same way.
 
     Of several possible ones, such as with day or month first, the right one gives the most steps of an hour.
     """
