@@ -36,6 +36,27 @@ use_option: Final = click.option(
 )
 
 
+def _set_encoding(ctx: click.Context, param: click.Parameter, name: str | None) -> None:
+    if name is None:
+        return
+    try:
+        b"text".decode(name, "replace")
+    except (LookupError, UnicodeError):
+        raise UsageError(f"--encoding {name}: there is no such encoding; give one such as gbk or cp1252") from None
+    from stretto.workloads.readers.encodings import reading_as  # noqa: PLC0415  imports torch
+
+    ctx.with_resource(reading_as(name))
+
+
+encoding_option: Final = click.option(
+    "--encoding",
+    metavar="NAME",
+    expose_value=False,
+    callback=_set_encoding,
+    help="Encoding of the text files that are not Unicode, such as gbk or cp1252. [default: detected]",
+)
+
+
 class TrainCommand(click.Command):
     """A command whose help is about the workload that is named beside ``--help``."""
 

@@ -24,6 +24,7 @@ from stretto.cli._live_table import progress_view
 from stretto.cli._networks import link_of
 from stretto.cli._spreads import FEWEST_SEEDS, Spread, conclude
 from stretto.cli._training_jobs import launch
+from stretto.cli._workload_help import encoding_option
 from stretto.codecs import Identity
 from stretto.core import Strategy, registry
 from stretto.errors import StrettoError, UnknownName, UsageError
@@ -271,6 +272,7 @@ PEERS = ("ddp", "ddp(fp16)", "ddp(powersgd)", "ddp(stretto)", "ddp(stretto, int8
 @_options.batch_size
 @_options.seed
 @_options.data
+@encoding_option
 @_options.json
 def compare(
     workload: str,

@@ -19,6 +19,7 @@ from rich.console import Console
 from rich.table import Table
 
 from stretto.cli import _options, _output
+from stretto.cli._workload_help import encoding_option
 from stretto.core.quantities import parse_link
 from stretto.errors import Disagreement, UsageError
 from stretto.lab import switch, trial
@@ -50,6 +51,7 @@ DEFAULT_MIX = ",".join(f"{kind}={weight:g}" for kind, weight in MIX.items())
 @_options.batch_size
 @_options.seed
 @_options.data
+@encoding_option
 @click.option("--keep", metavar="DIR", help="Keep the event log and the output of the hosts in this new directory.")
 @_options.json
 def storm(

@@ -22,6 +22,7 @@ from stretto.autotune.forecast.forecast import forecast_scaling
 from stretto.autotune.forecast.profile_script import Profile
 from stretto.cli import _networks, _options, _output
 from stretto.cli._plan_join import plan_join
+from stretto.cli._workload_help import encoding_option
 from stretto.core import ParameterInfo, Strategy, registry
 from stretto.core.decoding import decode_json
 from stretto.errors import ScriptFailed, UsageError
@@ -107,6 +108,7 @@ def _is_script(word: str) -> bool:
 @_options.agents
 @_options.batch_size
 @_options.data
+@encoding_option
 @_options.json
 def plan(
     workload: str,

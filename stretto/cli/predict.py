@@ -16,7 +16,7 @@ from typing import IO, TYPE_CHECKING, Any, Final
 import click
 
 from stretto.cli import _event_logs
-from stretto.cli._workload_help import use_option
+from stretto.cli._workload_help import encoding_option, use_option
 from stretto.errors import DataError, UsageError
 
 if TYPE_CHECKING:
@@ -41,6 +41,7 @@ _NUMBER: Final = re.compile(r"[-+][\d.,]+([eE][-+]?\d+)?%?")
     help="CSV or JSON Lines. [default: from the extension of --output, or csv]",
 )
 @use_option
+@encoding_option
 def predict(source: str, file: str, output: str, form: str | None, use: Mapping[str, str]) -> None:
     """Write a trained model's predictions for the samples in FILE.
 

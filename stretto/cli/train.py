@@ -14,7 +14,7 @@ from rich.table import Table
 from stretto.cli import _event_logs, _options, _output, _policies, _strategy_costs, _tracking
 from stretto.cli._live_table import progress_view
 from stretto.cli._training_jobs import launch
-from stretto.cli._workload_help import TrainCommand, use_option
+from stretto.cli._workload_help import TrainCommand, encoding_option, use_option
 from stretto.errors import StrettoError, UsageError
 from stretto.launch.local import DEFAULT_OPTIONS, LaunchOptions
 from stretto.workloads.result import Job, Result
@@ -40,6 +40,7 @@ from stretto.workloads.worlds import WORLDS
 @_options.seed
 @click.option("--render", metavar="FILE", help="Save an animation (GIF) of the trained cartpole or spread policy.")
 @_options.data
+@encoding_option
 @use_option
 @_options.launch_options
 @_options.json

@@ -124,6 +124,17 @@ def test_another_column_can_be_named_for_predictions(trained: Callable[..., Path
             ask(model, tmp_path / "new.csv", "--use", use)
 
 
+@pytest.mark.slow
+def test_the_encoding_of_a_file_can_be_named(trained: Callable[..., Path], tmp_path: Path) -> None:
+    model, new = trained("text", QUESTIONS), tmp_path / "new.csv"
+    new.write_text("text\nmy café card\n", encoding="cp1252")
+    assert rows(ask(model, new, "--encoding", "cp1252"))[0]["text"] == "my café card"
+    with pytest.raises(DataError, match=r"line 2: this is not UTF-8.*--encoding"):
+        ask(model, new)
+    with pytest.raises(UsageError, match="there is no such encoding"):
+        ask(model, new, "--encoding", "base64")
+
+
 def test_a_model_of_an_earlier_version_reads_its_column(tmp_path: Path) -> None:
     arguments, metadata = {"classes": 2}, {"classes": ["a", "b"], "column": "v2"}
     about = Description(workload="text", model="words", arguments=arguments, metadata=metadata)

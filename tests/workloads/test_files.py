@@ -102,7 +102,7 @@ def test_rows_know_their_lines() -> None:
 @pytest.mark.parametrize(
     ("content", "words"),
     [
-        ("text,label\ncaf\xe9,x\n".encode("latin-1"), r"x.csv, line 2: the character after 'caf' is not UTF-8.*iconv"),
+        ("text,label\ncaf\xe9,x\n".encode("latin-1"), r"x.csv, line 2: this is not UTF-8.*--encoding"),
         (b"a,b\n1,2,3\n", r"line 2: expected 2 fields separated by commas, found 3; put texts"),
         (b'a,b\n1,2\n"open,2\n1,2\n', r"line 3: a quotation mark is not closed"),
         (b"\x89PNG\0\0\1", r"x.csv is not a text file"),

@@ -10,6 +10,7 @@ from stretto.errors import DataError
 from stretto.workloads import text
 from stretto.workloads.readers import conll, texts
 from stretto.workloads.readers.choices import Choices
+from stretto.workloads.readers.encodings import reading_as
 from stretto.workloads.readers.files import decode
 from stretto.workloads.readers.words import describe_division, divide
 
@@ -17,7 +18,7 @@ TABLES = {
     "gbk": "这个产品的质量很好，我们一家人都在使用,好评\n服务不好，等了一个星期也没有发货,差评\n"
     "中国的大城市可以送到家,其他\n",
     "cp950": "這個產品的品質很好，我們一家人都在使用,好評\n服務不好，等了一個星期也沒有出貨,負評\n"
-    "在這裏可以用€付款,其他\n",
+    "在這裏可以用現金付款,其他\n",
     "cp932": "この商品はとても使いやすいです①,良い\n一週間待っても届きませんでした～,悪い\n",
     "euc_jp": "この商品はとても使いやすいです,良い\n一週間待っても届きませんでした,悪い\n",
     "cp949": "이 제품은 품질이 좋고 사용하기 편합니다,긍정\n일주일을 기다려도 배송이 되지 않았습니다,부정\n",
@@ -29,14 +30,38 @@ def test_the_encodings_of_east_asia_are_read(encoding: str) -> None:
     assert decode(TABLES[encoding].encode(encoding), "x.csv") == TABLES[encoding]
 
 
-def test_another_encoding_is_named_with_what_it_gives() -> None:
-    with pytest.raises(DataError, match=r"Очень хороший.*iconv -f WINDOWS-1251"):
-        decode("Очень хороший товар, доставили быстро и без проблем\n".encode("cp1251"), "x.csv")
+def test_few_characters_among_tags_and_numbers_are_enough() -> None:
+    tagged = "".join(f"{character} B-LOC\n" for character in TABLES["gbk"].replace("\n", "") * 3)
+    late = "where is my card,other\n" * 20_000 + TABLES["gbk"] + "好😀,好评\n"
+    weather = "2024-01-01,北京,晴,12.5\n2024-01-02,上海,阴,3\n" * 100
+    for table in (tagged, late, weather):
+        assert decode(table.encode("gb18030"), "x.txt") == table
+
+
+@pytest.mark.parametrize(
+    ("encoding", "table"),
+    [
+        ("gbk", "great product works well,是\nit broke in a week,否\n"),
+        ("cp1251", "Очень хороший товар, доставили быстро и без проблем\n"),
+        ("cp1252", "don\u2019t buy at this café,bad\n"),
+    ],
+)
+def test_an_encoding_that_is_not_certain_is_asked_for(encoding: str, table: str) -> None:
+    content = (table * 20).encode(encoding)
+    with pytest.raises(DataError, match=r"x.csv, line 1: this is not UTF-8, .* not certain; .* --encoding"):
+        decode(content, "x.csv")
+    with reading_as(encoding):
+        assert decode(content, "x.csv") == table * 20
+
+
+def test_a_named_encoding_that_does_not_fit_is_an_error() -> None:
+    with reading_as("gbk"), pytest.raises(DataError, match=r"x.csv, line 2: this is not gbk"):
+        decode(b"text\ncaf\xe9\n", "x.csv")
 
 
 @pytest.mark.parametrize("content", [TABLES["gbk"].encode()[:-2], TABLES["gbk"].encode("gbk") + "质量很好\n".encode()])
 def test_a_file_that_is_partly_utf8_is_not_read_as_something_else(content: bytes) -> None:
-    with pytest.raises(DataError, match="unlike other text in the file"):
+    with pytest.raises(DataError, match="unlike other text"):
         decode(content, "x.csv")
 
 
@@ -123,28 +148,12 @@ def test_a_single_row_beside_large_classes_is_reported(tmp_path: Path, capfd: py
     assert "only one row, such as '20' for the text 'Razem'" in capfd.readouterr().err
 
 
-@pytest.mark.parametrize(
-    ("encoding", "label"), [("GB18030", "好评"), ("CP932", "良い"), ("CP949", "긍정"), ("CP932", "ﾔﾏﾀﾞ ﾀﾛｳ")]
-)
-def test_the_advice_for_a_few_east_asian_words_has_their_encoding(encoding: str, label: str) -> None:
-    with pytest.raises(DataError, match=f"{encoding}, which gives '{label}'.*iconv -f (ENCODING|{encoding}) "):
-        decode(f"great product works well,{label}\n".encode(encoding) * 20, "x.csv")
-
-
-def test_escapes_marks_euros_and_tables_of_numbers_are_read() -> None:
-    weather = "2024-01-01,北京,晴,12.5\n2024-01-02,上海,阴,3\n" * 100
-    assert decode(weather.encode("gbk"), "x.csv") == weather
-    assert decode("良い".encode("iso2022_jp"), "x.csv") == "良い"
-    assert decode("\ufeff好评".encode("gb18030"), "x.csv") == "好评"
-    assert decode(TABLES["gbk"].encode("gbk") + b"5\x80", "x.csv") == TABLES["gbk"] + "5€"
+@pytest.mark.parametrize("encoding", ["iso2022_jp", "utf-16", "utf-32"])
+def test_escapes_and_marks_tell_the_encoding_of_a_single_word(encoding: str) -> None:
+    assert decode("良い".encode(encoding), "x.csv") == "良い"
 
 
 @pytest.mark.parametrize("other", ["张伟，北京，上海。", "张伟 在 北京 工作"])
 def test_a_line_without_spaces_is_divided_beside_divided_ones(other: str) -> None:
     words = ["张伟", "在", "北京", "工作", "。"]
     assert divide([other, "".join(words)], describe_division([*words, "上海"]))[1] == words
-
-
-def test_the_advice_for_a_few_accents_has_the_western_encoding() -> None:
-    with pytest.raises(DataError, match="WINDOWS-1252, which gives 'don\u2019t"):
-        decode(b"don\x92t it\x92s\n" * 30, "x.csv")

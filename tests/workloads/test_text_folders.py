@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -13,6 +12,7 @@ from stretto.errors import DataError
 from stretto.workloads import text
 from stretto.workloads.readers import texts
 from stretto.workloads.readers.choices import Choices
+from stretto.workloads.readers.encodings import reading_as
 
 REVIEWS = {"bad/1.txt": "dull", "bad/2.txt": "noisy", "good/1.txt": "café", "good/more/2.TXT": "very\nclever"}
 READ = ["dull", "noisy", "café", "very\nclever"], ["bad", "bad", "good", "good"]
@@ -62,18 +62,16 @@ def test_short_files_tell_their_code_page_together(tmp_path: Path, capsys: pytes
     ] * 4
     write(tmp_path, {f"{'好差'[i < 10]}/{i:02}.txt": x.encode("gbk") for i, x in enumerate(said)})
     assert sorted(read(tmp_path)[0]) == sorted(said)
-    assert capsys.readouterr().err.count("is read as GB18030") == 1
+    assert capsys.readouterr().err.count("read as gb18030") == 1
 
 
-def test_one_command_converts_all_files_in_a_code_page_and_no_others(tmp_path: Path) -> None:
+def test_a_named_encoding_is_for_the_files_that_are_not_unicode(tmp_path: Path) -> None:
     encodings = ("utf-8", "utf-8-sig", "utf-16", "cp1252")
     files = {f"{name}/{x}.txt": "a café for £5".encode(x) for name in ("bad", "very good") for x in encodings}
     folder = write(tmp_path / "my texts", files | {"bad/wide.txt": "很好".encode("utf-16")})
-    with pytest.raises(DataError, match=r"2 files are not UTF-8, .* WINDOWS-1252, which gives 'café") as error:
+    with pytest.raises(DataError, match=r"bad/cp1252.txt, line 1: this is not UTF-8, .* --encoding"):
         read(folder)
-    command = str(error.value).splitlines()[-1].replace("ENCODING", "WINDOWS-1252")
-    for _ in range(2):
-        subprocess.run(["sh", "-c", command], check=True)
+    with reading_as("cp1252"):
         assert set(read(folder)[0]) == {"a café for £5", "很好"}
 
 
@@ -167,7 +165,7 @@ def test_a_named_folder_is_for_testing_also_after_a_resume(tmp_path: Path) -> No
         ({"a/1.md": "x", "b/1": "x"}, {}, "only .txt files count, and not 2 files with .md, no ending; rename"),
         ({"1.txt": "where is my card", "2.txt": "lost"}, {}, "has .txt files, but no subfolders for their classes"),
         (REVIEWS | {"bad/1.txt": "", "bad/2.txt": ""}, {}, "only the class good has texts .* not empty into bad$"),
-        (REVIEWS | {"bad/3.txt": b"5 \xa3 lost"}, {}, r"bad/3.txt, line 1: .* not UTF-8 .* iconv -f"),
+        (REVIEWS | {"bad/3.txt": b"5 \xa3 lost"}, {}, r"bad/3.txt, line 1: .* not UTF-8, .* --encoding"),
         (REVIEWS | {"bad/3.txt": b"%PDF-1"}, {}, "bad/3.txt is a PDF document"),
         (dict.fromkeys(REVIEWS, ""), {}, "has no texts for training"),
         (REVIEWS, {"label": "stars"}, "folders of texts, which have no columns"),
