@@ -25,7 +25,7 @@ from install import find_pip, read_settings, uv_environ
 ROOT = Path(__file__).resolve().parents[1]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 EXTRAS: dict[str, list[str]] = PYPROJECT["project"]["optional-dependencies"]
-TEST_TOOLS = ("hypothesis", "pyftpdlib", "pytest", "pytest-timeout", "pytest-xdist", "safetensors")
+TEST_TOOLS = ("hypothesis", "pyftpdlib", "pytest", "pytest-timeout", "pytest-xdist")
 BESIDE_THE_WHEEL = (
     ".ci", ".github", "CHANGELOG.md", "Makefile", "README.md", "README.zh.md", "SECURITY.md", "benchmarks",
     "constraints.txt", "docs", "examples", "mkdocs.yml", "pyproject.toml", "tests",

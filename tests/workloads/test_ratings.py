@@ -87,7 +87,7 @@ def test_half_stars_are_read() -> None:
             as_text(",", header="a,b,c,d"),
             "line 1: no column is named 'user', found 'a', 'b', 'c', 'd'; name the right one with --use user=COLUMN",
         ),
-        (codecs.BOM_UTF16_LE + b"\x00\xd8\x01", "begins like UTF-16 but is not valid"),
+        (codecs.BOM_UTF16_LE + b"\x00\xd8\x01", "this is not utf-16"),
         (b"userId,movieId,rating\n", "has only one row"),
         (
             "".join(f"1.{i}E+11,{i % 9},3\n" for i in range(100)).encode(),

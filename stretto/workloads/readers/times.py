@@ -109,8 +109,9 @@ def _joined(table: Table, columns: Sequence[int]) -> list[str]:
 
 def _parsers(text: str, *, day_numbers: bool = True) -> Iterator[_Parse]:
     """Yields the functions that parse ``text`` as a time. ``day_numbers`` could be values as well."""
-    dates = (partial(_parse_date, is_day_first=is_day_first) for is_day_first in (False, True))
-    for parse in (*dates, _parse_seconds, *([_parse_day_number] if day_numbers else [])):
+    dates: list[_Parse] = [partial(_parse_date, is_day_first=is_day_first) for is_day_first in (False, True)]
+    numbers: list[_Parse] = [_parse_seconds, _parse_day_number] if day_numbers else [_parse_seconds]
+    for parse in dates + numbers:
         try:
             _parse(parse, text)
         except (ValueError, OverflowError):
@@ -132,7 +133,7 @@ def _parse_date(text: str, *, is_day_first: bool) -> datetime:
         raise ValueError("a number is no date")
     with suppress(ValueError):  # (it is faster, and its month always comes first)
         return datetime.fromisoformat(text)
-    time = parser.parse(text, dayfirst=is_day_first, default=_NO_DATE, tzinfos=_time_zone)
+    time: datetime = parser.parse(text, dayfirst=is_day_first, default=_NO_DATE, tzinfos=_time_zone)
     if time.year == _NO_DATE.year:
         raise ValueError("the year is missing")
     return time
