@@ -1,6 +1,20 @@
-"""What code that runs a training loop for the script needs beyond the methods of ``Agent``.
+"""``agent.loop``: the interface for code that runs the training loop in place of the script.
 
-Reinforcement learning (:mod:`stretto.rl`) and the integrations use ``agent.loop``, and no private part of an agent.
+In a script, the loader of ``agent.shard()`` tells the agent where steps begin, and when to resume and to save. Three
+kinds of code have no such loader, or need more than it does. They use :class:`Loop`, and no private part of an agent:
+
+* :mod:`stretto.integrations` run the loop of a framework, and need only sections 1 and 2 of the class.
+* :mod:`stretto.rl` has no dataset, so it marks the steps itself (section 3)::
+
+      loop.drive()
+      loop.resume()
+      while training:
+          loop.begin_step()
+          ...  # backward() and optimizer.step()
+          loop.save_if_due()
+
+* :mod:`stretto.joined` trains in other processes. Its agent only holds the weights, and exchanges them when
+  :meth:`Loop.exchange` is called (section 4).
 """
 
 from __future__ import annotations
@@ -29,13 +43,19 @@ T = TypeVar("T")
 
 
 class Loop:
-    """Does by hand what the loader of ``agent.shard()`` does for a script."""
+    """Forwards a framework's calls to the parts of an agent. It has no state of its own, and is not public.
+
+    A method that exchanges with the other agents blocks until all have called it. If one of them fails meanwhile, the
+    others finish or repeat the exchange without it, as they do in a script.
+    """
 
     def __init__(self, components: AgentComponents) -> None:
         self._components = components
-        self._position, self._state, self._step = components.position, components.state, components.step
+        self._position = components.position
+        self._state = components.state
+        self._step = components.step
 
-    # What is prepared
+    # 1. What was given to prepare()
 
     @property
     def models(self) -> Sequence[nn.Module]:
@@ -53,12 +73,12 @@ class Loop:
         return self._state.requested_strategy
 
     def strategy_of(self, model: nn.Module) -> Strategy:
-        """Return the strategy by which a prepared model is exchanged now."""
+        """Return the current strategy of a model, which must have been given to ``prepare()``."""
         return next(prepared.strategy for prepared in self._state.prepared if model in prepared.models)
 
     @property
     def steps_together(self) -> bool:
-        """Whether there are other agents, and all make each step together with the mean of their gradients."""
+        """Whether there are other agents, and each optimizer step uses the mean of all their gradients."""
         return not self._components.peers.is_alone and self._state.steps_together
 
     @property
@@ -68,7 +88,7 @@ class Loop:
 
     @property
     def weights_differ(self) -> bool:
-        """Whether the agents have made steps that no full synchronization has followed."""
+        """Whether the agents have trained since their weights were last made equal."""
         return self._state.synchronizer.weights_differ
 
     @property
@@ -76,71 +96,209 @@ class Loop:
         """Whether parameter servers hold the weights."""
         return self._state.synchronizer.uses_servers
 
+    # 2. Calls for any framework
+
     def leave_setup_to_script(self) -> None:
-        """The script makes the weights equal, divides the data and seeds its generators. Call it after ``join()``."""
+        """Turn off the agent's checks of the script, and its handling of seeds. Call it right after ``join()``.
+
+        This is for scripts that are already distributed, as with DDP. They must make the initial weights equal, divide
+        the data and seed their generators themselves.
+        """
         self._components.leave_process_to_script()
 
-    def allow_other_builds(self) -> None:
-        """This agent only exchanges weights, so the others may have other builds of its PyTorch release."""
-        self._components.needs_same_build = False
+    def peers_for(self, call: str) -> Peers:
+        """Return the other agents, for a gather or broadcast that all agents make between the same two steps.
+
+        An agent that has left the run, or is still catching up with it, gets peers that contain only itself.
+
+        Args:
+            call: what error messages call the exchange.
+
+        Raises:
+            UsageError: the agents are at different steps, because they use asynchronous parameter servers.
+        """
+        return self._components.peers_for(call)
+
+    def agree(self, own: T, broadcast: Callable[[], T]) -> T:
+        """Return the result of ``broadcast()``, and record it for agents that start later.
+
+        A restarted script makes its calls when the others are long past them. So it gets the result that the same call
+        had at the start of the run. Only calls before the first optimizer step are recorded.
+
+        Args:
+            own: this agent's value. It is returned in place of a recorded one of another type.
+            broadcast: returns the value of one agent on all agents.
+        """
+        return self._components.setup_values.agree(own, broadcast)
+
+    def synchronize_weights(self) -> None:
+        """Give all agents the same trained weights. Unlike ``agent.synchronize()``, it leaves frozen ones alone."""
+        self._step.synchronize(followers=False)
 
     @property
     def edits(self) -> ManualEdits | None:
-        """Finds weights that were changed by hand. Call its ``compare()`` before each step of an optimizer that is not
-        prepared, and its ``record()`` after that step.
+        """The detector of weights that the script writes by hand; None if the strategy needs none.
+
+        For an optimizer that was not given to ``prepare()``, call its ``compare()`` before each step and its
+        ``record()`` after it. Otherwise the step counts as such a write.
         """
         return self._state.synchronizer.edits
 
-    # Steps
+    def call_after_rounds(self, callback: Callable[[], None]) -> None:
+        """Call ``callback`` after each round of messages with the other agents, as a sign of progress.
+
+        A large exchange has many rounds. The callback replaces the previous one. The agent must be connected.
+        """
+        assert self._components.communicator is not None
+        self._components.communicator.after_round = callback
+
+    def set_followers(self, copies: Sequence[AveragedModel]) -> None:
+        """Have these EMA or SWA models averaged across agents, after each epoch and in ``agent.synchronize()``."""
+        self._state.followers = list(copies)
+
+    def log(self, values: Mapping[Any, Any]) -> None:
+        """Log the numbers among ``values``, as ``agent.log()`` does. Texts, images and invalid names are ignored."""
+        found = {name: value for name, value in flatten(values) if is_name(name) and is_number(value)}
+        self._components.metrics_logger.add_values(found)
+
+    def plan(self, *, epochs: float | None = None, steps: int | None = None) -> None:
+        """Set the length of the training, from which the time left is estimated. It does not stop the training."""
+        metrics = self._components.metrics_logger
+        metrics.planned_epochs = max(0, epochs or 0)
+        metrics.planned_steps = max(0, steps or 0)
+
+    def count_shared_bytes(self) -> int:
+        """Return the bytes that this agent has exchanged through shared memory. ``agent.report()`` lacks them."""
+        peers = self._components.peers
+        return peers.count_shared_bytes() if isinstance(peers, Connected) and peers.is_connected else 0
+
+    # 3. Loops without a loader: stretto.rl
 
     def drive(self) -> None:
-        """The caller says from now on where steps begin, and when to resume and to save."""
+        """Take over from the loader. From now on the agent does not begin a step, resume or save by itself.
+
+        The caller does that with :meth:`begin_step`, :meth:`resume` and :meth:`save_if_due`.
+        """
         self._step.loops.drive()
 
+    def resume(self) -> bool:
+        """Load the newest checkpoint, and return whether there was one. All agents call it before their first step.
+
+        Raises:
+            DataError: the checkpoint is damaged, or does not fit the script.
+        """
+        return self._components.resume()
+
+    def save_if_due(self) -> None:
+        """Save a checkpoint if one is due. All agents call it between the same two steps.
+
+        After SIGTERM or Ctrl-C, it ends the script once all steps are saved.
+        """
+        self._components.save_if_due()
+
+    def keep(self, part: Stateful) -> None:
+        """Add an object to all checkpoints. Each agent saves and restores its own state of it."""
+        if all(part is not kept for kept in self._state.own_parts):
+            self._state.own_parts.append(part)
+
     def begin_step(self) -> None:
-        """The next exchange of gradients begins a step. Other agents can join in it."""
+        """Begin a step. Its first exchange of gradients counts the step, and lets waiting agents join."""
         self._step.begin()
 
     def extend_step(self) -> None:
-        """The next exchange of gradients belongs to the current step. No agent can join in it."""
+        """Make the next exchange of gradients a part of the current step. No agent joins in it."""
         self._step.extend()
 
     def count_step(self) -> None:
-        """Count a step that no exchange counts."""
+        """Add one to ``agent.steps``, for a step that has no exchange. All agents must count it."""
         self._position.on_step_without_exchange()
 
     @contextmanager
     def step_without_exchange(self) -> Iterator[None]:
-        """All agents compute the same step inside the context, and exchange no gradients."""
+        """Count a step, and exchange no gradients inside the context. All agents must compute the same step."""
         self.count_step()
         with self._step.accumulate(exchanged_later=False):
             yield
 
     def leave_out(self, steps: int) -> None:
-        """Exchange nothing after ``steps`` optimizer steps: the others have made them before this agent joined."""
+        """Skip the exchanges of the next ``steps`` optimizer steps.
+
+        An agent that joins in the middle of an update uses it for the steps that the others have already made.
+        """
         self._step.leave_out(steps)
 
     def fall_behind(self) -> None:
-        """The script passes through a part that the run has finished. Its exchanges are made without the others."""
+        """Mark the script as behind the run: it repeats code that the other agents have finished.
+
+        Until :meth:`catch_up`, its gathers and broadcasts involve only itself, since nobody would answer them.
+        """
         self._position.on_trained_part_reached()
 
     def catch_up(self) -> None:
-        """The script has reached the place where the run is."""
+        """Mark the script as level with the run, so that its gathers and broadcasts reach the others again."""
         self._position.on_caught_up()
 
-    # Exchanges
+    @property
+    def has_requests(self) -> bool:
+        """Whether this agent needs an exchange of gradients or weights to deliver a request, as for a checkpoint."""
+        return self._step.requests().need_exchange
+
+    def request_full_synchronization(self) -> None:
+        """Ask for the mean of all agents' weights soon. Only strategies that average with a few peers need that."""
+        self._state.synchronizer.request_full_synchronization()
+
+    def common_value(self, buffer: Tensor) -> Tensor | None:
+        """Return the value that a buffer had on all agents after the last exchange; None if it is not exchanged."""
+        shared = (buffers.shared_tensors() for buffers in self._state.exchanged_buffers)
+        return next((tensors[id(buffer)] for tensors in shared if id(buffer) in tensors), None)
+
+    def mark_buffers_as_common(self) -> None:
+        """Record the current buffers of the models as their common values. They must be equal on all agents."""
+        self._state.mark_buffers_as_common()
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Add the time inside the context to ``agent.report().waiting``, which omits gathers and broadcasts."""
+        begin = time.perf_counter()
+        yield
+        if self._components.communicator is not None:
+            self._components.communicator.waiting_seconds += time.perf_counter() - begin
+
+    # 4. Training in other processes: stretto.joined
+
+    def allow_other_builds(self) -> None:
+        """Accept agents with another build of this PyTorch release. That is safe if only weights are exchanged."""
+        self._components.needs_same_build = False
+
+    def allow_idle_agents(self) -> None:
+        """Leave agents without an update out of the outer step. All agents call it before ``prepare()``."""
+        self._components.synchronizers.has_idle_agents = True
+
+    def assume_network(self, network: Network) -> None:
+        """Make ``prepare()`` use these link speeds, and not measure them. All agents must pass the same values."""
+        self._components.known_network = network
+
+    def compute_exchanges_on(self, device: torch.device) -> None:
+        """Compute the exchanges of parameters in CPU memory on this GPU. Call it before ``prepare()``.
+
+        The CPU computes what does not fit there; see :attr:`device_lacks_room`.
+        """
+        self._components.synchronizers.device = device
+
+    @property
+    def device_lacks_room(self) -> bool:
+        """Whether the CPU has computed a part of an exchange because the GPU was out of memory."""
+        synchronizer = self._state.synchronizer
+        return (
+            isinstance(synchronizer, LocalTrainingSynchronizer) and synchronizer.pseudo_gradients.on_device.lacks_room
+        )
 
     @property
     def local_steps(self) -> LocalTrainingSynchronizer:
-        """The synchronizer of a strategy with local steps."""
+        """The synchronizer of the current strategy, which must have local steps."""
         synchronizer = self._state.synchronizer
         assert isinstance(synchronizer, LocalTrainingSynchronizer)
         return synchronizer
-
-    @property
-    def states_received(self) -> int:
-        """How often this agent has joined or returned. That can happen in any exchange that admits agents."""
-        return self._step.states_received
 
     def exchange(
         self,
@@ -151,146 +309,60 @@ class Loop:
         *,
         written: Sequence[Tensor] = (),
     ) -> bool:
-        """Exchange what other processes have trained in this number of steps. Return False if an agent has joined.
+        """Count ``steps`` local steps that were made elsewhere, and make the exchanges that are due after them.
+
+        The caller has already copied the trained weights into the prepared model.
 
         Args:
-            clock: the prepared optimizer.
+            clock: the optimizer that was given to ``prepare()``. It is stepped once for each step.
             share: the weight of this agent in the mean. The shares of all agents have the mean 1.
-            order: what to exchange, in place of what the strategy's schedule says.
-            written: parameters into which all agents have written the same values, to become the shared ones exactly.
+            order: the exchange after the last step. It replaces all exchanges of the strategy's schedule.
+            written: parameters into which all agents have written the same values. These become the shared values
+                exactly, without an outer step.
+
+        Returns:
+            False if an agent has joined. The remaining steps are then not counted.
         """
-        synchronizer, last_join = self.local_steps, self._position.last_join_step
-        if ids := set(map(id, written)):
-            synchronizer.edits.load(None)  # (else several loads would look like a routine edit)
-            synchronizer.edits.mark(index for index, p in enumerate(synchronizer.edits.parameters) if id(p) in ids)
-        synchronizer.edits.clear()
-        for left in reversed(range(steps)):
+        self._mark_written(written)
+        last_join = self._position.last_join_step
+        no_exchange = None if order is None else ExchangeOrder(range(0))
+        for step in range(1, steps + 1):
             self.local_steps.pseudo_gradients.share = share
-            self.local_steps.order = ExchangeOrder(range(0)) if order is not None and left else order
+            self.local_steps.order = order if step == steps else no_exchange
             clock.step()
             if self._position.last_join_step != last_join:
                 return False
         return True
 
-    def allow_idle_agents(self) -> None:
-        """Let the outer step count only agents with an update. All agents call it before ``prepare()``."""
-        self._components.synchronizers.has_idle_agents = True
-
-    def assume_network(self, network: Network) -> None:
-        """Let ``prepare()`` use this in place of a measurement. All agents call it with the same values."""
-        self._components.known_network = network
-
-    def compute_exchanges_on(self, device: torch.device) -> None:
-        """Use this GPU for the exchanges of parameters that are in CPU memory. Call it before ``prepare()``."""
-        self._components.synchronizers.device = device
+    def _mark_written(self, written: Sequence[Tensor]) -> None:
+        """Mark these parameters as written by hand. The changes of all others count as training."""
+        edits = self.local_steps.edits
+        if ids := set(map(id, written)):
+            edits.load(None)  # (forgets earlier writes: repeated ones would be taken for a part of each step)
+            edits.mark(index for index, p in enumerate(edits.parameters) if id(p) in ids)
+        edits.clear()
 
     @property
-    def device_lacks_room(self) -> bool:
-        """Whether the CPU has had to compute a piece of an exchange in place of the GPU."""
-        synchronizer = self._state.synchronizer
-        return (
-            isinstance(synchronizer, LocalTrainingSynchronizer) and synchronizer.pseudo_gradients.on_device.lacks_room
-        )
-
-    def call_after_rounds(self, callback: Callable[[], None]) -> None:
-        """Call a function whenever a round with the other agents has ended. A large exchange has many rounds."""
-        assert self._components.communicator is not None
-        self._components.communicator.after_round = callback
+    def states_received(self) -> int:
+        """How often this agent has loaded the others' state, because it has joined or was cut off and returned."""
+        return self._step.states_received
 
     def switch_now(self, strategy: str) -> None:
-        """Use this strategy, and exchange the parameters that were added. All agents call it with equal weights."""
+        """Change to ``strategy`` at once, and include the parameters that were added since ``prepare()``.
+
+        All agents must call it at the same step, with equal weights.
+        """
         self._components.switcher.switch_now(strategy)
 
     def keep_record(self, record: bytes) -> None:
-        """Keep these bytes for agents that wait to join, in place of the values of :meth:`agree`."""
+        """Store bytes that agents can fetch while they wait to join. The agent must be connected.
+
+        They replace the results that :meth:`agree` has recorded.
+        """
         assert self._components.communicator is not None
         self._components.communicator.keep_setup_record(record)
 
     def fetch_record(self) -> bytes:
-        """Return what the other agents have passed to :meth:`keep_record`; nothing if they do not answer."""
+        """Return what the other agents have passed to :meth:`keep_record`, or no bytes if none of them answers."""
         assert self._components.communicator is not None
         return self._components.communicator.fetch_setup_record()
-
-    def count_shared_bytes(self) -> int:
-        """Return the payload that ``Agent.report()`` lacks, because it went through shared memory."""
-        peers = self._components.peers
-        return peers.count_shared_bytes() if isinstance(peers, Connected) and peers.is_connected else 0
-
-    @contextmanager
-    def waiting(self) -> Iterator[None]:
-        """Count the time in this context as waiting. It is for gathers and broadcasts, which otherwise do not count."""
-        begin = time.perf_counter()
-        yield
-        if self._components.communicator is not None:
-            self._components.communicator.waiting_seconds += time.perf_counter() - begin
-
-    def peers_for(self, call: str) -> Peers:
-        """Return the other agents, for exchanges that all agents make between the same two steps.
-
-        Args:
-            call: what error messages call these exchanges.
-
-        Raises:
-            UsageError: the agents are not in step, because they use parameter servers.
-        """
-        return self._components.peers_for(call)
-
-    def agree(self, own: T, broadcast: Callable[[], T]) -> T:
-        """Return ``broadcast()``, a value of one agent. A restarted script gets what the same call has returned before.
-
-        That holds for calls before the first step. ``own`` is returned if the others cannot tell.
-        """
-        return self._components.setup_values.agree(own, broadcast)
-
-    @property
-    def has_requests(self) -> bool:
-        """Whether this agent has something to tell the others that only travels with gradients or weights."""
-        return self._step.requests().need_exchange
-
-    def synchronize_weights(self) -> None:
-        """Do what ``agent.synchronize()`` does, but leave frozen weights as they are."""
-        self._step.synchronize(followers=False)
-
-    def request_full_synchronization(self) -> None:
-        """Let all agents take the mean of all weights soon, if the strategy does not do that by itself."""
-        self._state.synchronizer.request_full_synchronization()
-
-    def common_value(self, buffer: Tensor) -> Tensor | None:
-        """Return the value that all agents had of a model's buffer after the last exchange; None if it has none."""
-        shared = (buffers.shared_tensors() for buffers in self._state.exchanged_buffers)
-        return next((tensors[id(buffer)] for tensors in shared if id(buffer) in tensors), None)
-
-    def mark_buffers_as_common(self) -> None:
-        """Record that the buffers of the models are equal on all agents now."""
-        self._state.mark_buffers_as_common()
-
-    # Metrics
-
-    def log(self, values: Mapping[Any, Any]) -> None:
-        """Do what ``agent.log()`` does with the numbers among the values. Frameworks also log texts and images."""
-        found = {name: value for name, value in flatten(values) if is_name(name) and is_number(value)}
-        self._components.metrics_logger.add_values(found)
-
-    def plan(self, *, epochs: float | None = None, steps: int | None = None) -> None:
-        """Say after how many epochs or steps the training will end, so that the time left can be shown."""
-        metrics = self._components.metrics_logger
-        metrics.planned_epochs, metrics.planned_steps = max(0, epochs or 0), max(0, steps or 0)
-
-    # Checkpoints
-
-    def resume(self) -> bool:
-        """Continue from the newest checkpoint, if there is one. All agents call it before their first step."""
-        return self._components.resume()
-
-    def save_if_due(self) -> None:
-        """Save a checkpoint if it is time. All agents call it between the same two steps."""
-        self._components.save_if_due()
-
-    def set_followers(self, copies: Sequence[AveragedModel]) -> None:
-        """Average these moving averages across agents, after each epoch and in ``synchronize()``."""
-        self._state.followers = list(copies)
-
-    def keep(self, part: Stateful) -> None:
-        """Save an object in all checkpoints whose state each agent has for itself."""
-        if all(part is not kept for kept in self._state.own_parts):
-            self._state.own_parts.append(part)

@@ -100,7 +100,7 @@ class Conversation:
             raise Disagreement(f"its name is not that of its key, or is longer than {_MAX_NAME} characters")
         self._connection.send({"kind": "welcome", "strategy": str(self._federation.strategy), "version": VERSION})
         if hello.get("version") != VERSION:
-            self._receive()  # (former versions understand a refusal only after they have sent their model)
+            self._receive()  # (a client that ignores the version reads a refusal only after it has sent its model)
             raise Disagreement("it has another version of Stretto than the server: install the same")
 
     def _register(self, introduction: dict[str, Any]) -> Layout:
