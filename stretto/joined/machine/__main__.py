@@ -33,6 +33,7 @@ from stretto.joined.local_runs import CHANGED
 from stretto.joined.machine.adapter import Connection
 from stretto.joined.machine.disk import ThisDisk
 from stretto.joined.machine.driver import make_machine
+from stretto.joined.machine.old_saves import mention_old_saves
 from stretto.joined.machine.script import RunningScript
 from stretto.joined.protocol.machine import Machine
 from stretto.joined.protocol.start import CommandFailed, NotTheSavedTraining
@@ -157,6 +158,7 @@ def main(launch: Launch) -> int:
     connection = Connection(launch.machines)
     if launch.threads is None:
         torch.set_num_threads(max(1, usable_cores() // 2))  # (the script trains during an exchange)
+    mention_old_saves()
     failure_elsewhere = None
     folder = RunFolder(name, connection.label) if (name := os.environ.get(RUN_VARIABLE)) else None
     try:
