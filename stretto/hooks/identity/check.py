@@ -7,7 +7,7 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from functools import partial
+from functools import cached_property, partial
 from itertools import count
 from pathlib import Path
 from threading import get_ident
@@ -29,7 +29,7 @@ from ..shared.reasons import Cause, because
 from ..shared.torch_internals import count_ranks
 from ..shared.unrecorded import unrecorded
 from .chance import ALL_FIELDS, find_random_fields
-from .comparison import Finding, Record, Weight, compare, find_difference, has_same_data
+from .comparison import Finding, Record, Weight, compare, find_difference, has_same_data, weaken
 from .measures import StepMeasures, describe_platform, measure_weights
 from .optimizers import are_equal, count_loaded_steps, describe_settings, list_rates
 from .reads import reads_for
@@ -47,8 +47,12 @@ class Records:
     def __init__(self, config: FirstStepsConfig, machine: int, process: int) -> None:
         self._folder = Path(config.folder)
         self._prefix = f"{TOPIC} {machine} {process} "
-        self._saved: dict[str, str] = json.loads((self._folder / SAVED).read_bytes())
         self._suffix = f" {process} {_START}"
+
+    @cached_property
+    def _saved(self) -> dict[str, str]:
+        saved: dict[str, str] = json.loads((self._folder / SAVED).read_bytes())
+        return saved
 
     def find(self, name: str) -> Record | None:
         text = self._saved.get(self._prefix + name)
@@ -116,7 +120,8 @@ class FirstStepsCheck:
         points.BEFORE_FIRST_SYNC.set(Feature.FIRST_STEPS, self._check_start)
 
     def _on_optimizer(self, _: Optimizer) -> None:
-        self._watch(self._optimizers < _MAX_OPTIMIZERS)
+        """Between divided steps, a model may get placeholders."""
+        self._watch(not self._optimizers or self._controller.training.is_undivided)
 
     def _watch(self, is_wanted: bool) -> None:
         self._measures.is_watching = is_wanted
@@ -139,9 +144,12 @@ class FirstStepsCheck:
 
     @unrecorded
     def _on_step(self) -> None:
+        is_later = self._controller.syncs.has_synced
+        if self._measures.is_watching and (is_later or not self._controller.training.is_undivided):
+            self._watch(False)
         if (optimizer := self._latest()) is None:
             return
-        if self._controller.syncs.has_synced:
+        if is_later:
             self._check_rates(optimizer)
         elif not self._start["steps"]:
             self._start["steps"].append(self._measures.pop())
@@ -195,7 +203,7 @@ class FirstStepsCheck:
         """Unless it trains alone, a script finds the files of its run. It may have loaded weights from a new one."""
         findings = compare(first, now, self._find_random_fields)
         if not self._controller.training.is_alone and "files" in first and set(now["files"]) - set(first["files"]):
-            return [one._replace(weight=min(one.weight, Weight.HINT)) for one in findings]
+            return weaken(findings)
         return findings
 
     def _check_later_training(self, settings: dict[str, Any]) -> None:
@@ -212,10 +220,7 @@ class FirstStepsCheck:
             now["seeds_itself"] = self._start.get("seeds_itself")
         if first is not None and (is_exact or not self._rank.plateaus):
             findings = compare(first, now, self._find_random_fields)
-            weighed = [
-                one._replace(weight=min(one.weight, Weight.PROOF if is_exact else Weight.HINT)) for one in findings
-            ]
-            self._judge(weighed, first, place="in a later training, ")
+            self._judge(findings if is_exact else weaken(findings), first, place="in a later training, ")
         self._keep(name, now)
 
     def _check_rates(self, optimizer: Optimizer) -> None:
@@ -234,10 +239,11 @@ class FirstStepsCheck:
         self._keep(name, now)
 
     def _find_random_fields(self) -> frozenset[int]:
-        if self._settings.options.trusts_data:  # (samples may be readable only once)
-            return ALL_FIELDS if self._data.progress.batches else frozenset()
-        passes = [self._data.progress.leading, *list(self._measures.first_batches)[-2:]]
-        loaders = _unique(loader for one in passes if one and (loader := one.find_loader()) is not None)
+        """A thread draws its random numbers at chance moments. Trusted samples may be readable only once."""
+        passes = [one for one in (self._data.progress.leading, *list(self._measures.first_batches)[-2:]) if one]
+        if any(self._settings.options.trusts_data or one.thread != get_ident() for one in passes):
+            return ALL_FIELDS
+        loaders = _unique(loader for one in passes if (loader := one.find_loader()) is not None)
         return frozenset().union(*(find_random_fields(loader, self._data.streams) for loader in loaders))
 
     def _judge(self, findings: list[Finding], first: Record, *, place: str = "", needs_same_data: bool = False) -> None:

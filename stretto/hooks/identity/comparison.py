@@ -15,7 +15,7 @@ A record is JSON with any of these entries:
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -57,6 +57,11 @@ def find_difference(findings: list[Finding], *, has_changed_reads: bool) -> str:
     return next((one.difference for one in findings if one.difference and one.weight >= least), "")
 
 
+def weaken(findings: Iterable[Finding]) -> list[Finding]:
+    """Return them as hints, for a script that may differ for a harmless reason."""
+    return [one._replace(weight=min(one.weight, Weight.HINT)) for one in findings]
+
+
 def has_same_data(findings: list[Finding]) -> bool:
     return any(one.is_of_data and not one.difference for one in findings)
 
@@ -64,7 +69,7 @@ def has_same_data(findings: list[Finding]) -> bool:
 def compare(first: Record, now: Record, find_random_fields: Callable[[], frozenset[int]]) -> list[Finding]:
     """Return the findings. ``find_random_fields`` tests the script's loaders, and is called only if data differ."""
     if first.get("loaded") != now.get("loaded"):  # The script is at another place of its training.
-        return [one._replace(weight=min(one.weight, Weight.HINT)) for one in _compare_datasets(first, now, frozenset())]
+        return weaken(_compare_datasets(first, now, frozenset()))
     found = list(_compare_all(first, now, frozenset()))
     has_other_data = any(one.is_of_data and one.difference and one.weight for one in found)
     if has_other_data and (random := find_random_fields()):
@@ -76,7 +81,9 @@ def _compare_all(first: Record, now: Record, random: frozenset[int]) -> Iterator
     yield from _compare_settings(first.get("settings", {}), now.get("settings", {}))
     yield from _compare_datasets(first, now, random)
     is_alike = bool(now.get("layout")) and first.get("layout") == now["layout"]
-    before, batch = [[x for at, x in enumerate(one.get("batch", ())) if at not in random] for one in (first, now)]
+    before, batch = first.get("batch", []), now.get("batch", [])
+    if not _are_close(before, batch, _DATA_TOLERANCE):
+        before, batch = ([x for at, x in enumerate(fields) if at not in random] for fields in (before, batch))
     if before and batch:
         difference = "" if _are_close(before, batch, _DATA_TOLERANCE) else "its first batch has other samples"
         yield Finding(difference, Weight.PROOF if is_alike else Weight.NOTHING, is_of_data=True)

@@ -104,7 +104,7 @@ class StepMeasures:
             with unrecorded:
                 given = (*args, *kwargs.values())
                 self._inputs.append(measure_all([x for x in given if not getattr(x, "requires_grad", False)]))
-                self.is_rough |= _is_rough(module)
+                self.is_rough = self.is_rough or _is_rough(module)
         return proceed(module, *args, **kwargs)
 
     @unrecorded

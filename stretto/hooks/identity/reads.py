@@ -37,6 +37,7 @@ class Reads:
         self._arguments = self._of_job.sub("*", " ".join(sys.orig_argv[1:]))
         self._variables = {_ARGUMENTS}
         self._files: dict[str, None] = {}
+        self._data_files = 0
         self._digests: dict[str, str] = {}
 
     def install(self) -> None:
@@ -62,12 +63,13 @@ class Reads:
         return proceed(*args, **kwargs)
 
     def _on_file(self, name: object) -> None:
-        if len(self._files) >= _MAX_FILES or not isinstance(name, (str, bytes, os.PathLike)):
+        if self._data_files >= _MAX_FILES or not isinstance(name, (str, bytes, os.PathLike)):
             return
         with suppress(OSError):  # (the working folder may be gone)
             path = os.path.abspath(os.fsdecode(name))
             if path not in self._files and _may_be_input(path) and os.path.isfile(path):
                 self._files[path] = None
+                self._data_files += not path.endswith(".py")
                 self._share("file", path)
 
     def _share(self, kind: str, name: str) -> None:
@@ -99,6 +101,14 @@ class Reads:
                 if name not in self._digests and os.stat(path).st_mtime < self._config.started:
                     self._digests[name] = short_digest(sample_digest(path), self._config.seed)
         return dict(self._digests)
+
+    def describe_used(self) -> dict[str, Any]:
+        """Return the digests of all that it has read, in the form that ``files/processes.py`` compares."""
+        variables = describe_variables(self._environ, self._config.seed)
+        return {
+            "variables": {name: variables.get(name) for name in self._variables if name != _ARGUMENTS and counts(name)},
+            "files": self.describe_files(),
+        }
 
     def find_changed(self, variables: dict[str, str], files: dict[str, str]) -> tuple[str, ...]:
         """Return the names of what it has read, and what has had other digests at the first start."""

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import re
 import socket
 from collections.abc import Mapping
-from typing import Final
+from typing import Any, Final
+
+from .saved_files import sample_digest
 
 _OF_PLATFORM: Final = re.compile(
     r"(SLURM|SBATCH|PBS|LSB|LSF|SGE|FLUX|OMPI|PMIX?|I_MPI|KUBERNETES|ECS|AWS|AZURE|GOOGLE|COLAB|RUNPOD|VAST|GITHUB|CI"
     r"|SSH|XDG|DBUS|SYSTEMD|JOURNAL|TMUX|LC|LD|CONDA|PYTHON\w*|STRETTO|CUDA|NVIDIA|HIP|ROCR|NCCL|GLOO|OMP|MKL|KMP"
-    r"|OPENBLAS|TORCH\w*|PYTORCH|TRITON|MASTER)(_\w*)?|_\w*|\w*(TERM|COLOR)|TERM_\w*"
-    r"|HOME|USER|LOGNAME|SHELL|SHLVL|(OLD)?PWD|PATH|VIRTUAL_ENV|LANG(UAGE)?|TZ|COLUMNS|LINES|DISPLAY|STY"
+    r"|OPENBLAS|TORCH\w*|PYTORCH|TRITON|MASTER)(_\w*)?|_\w*|(COLOR)?TERM(_\w*)?"
+    r"|HOME|USER|LOGNAME|SHELL|SHLVL|(OLD)?PWD|PATH|VIRTUAL_ENV|LANG(UAGE)?|TZ|COLUMNS|LINES|DISPLAY|STY|(NO|FORCE)_COLOR"
 )
 _OF_JOB: Final = re.compile(
     r"(^|_)(JOB(ID)?|(RUN|REQUEST|SESSION|INVOCATION|INSTANCE|CONTAINER|ALLOC)_?ID|UUID|PID|ATTEMPTS?|RESTARTS?|RETRY"
@@ -61,3 +64,12 @@ def match_job(environ: Mapping[str, str]) -> re.Pattern[str]:
 def find_changed(first: Mapping[str, str], now: Mapping[str, str]) -> set[str]:
     """Return the names whose digests differ, or that only one side has."""
     return {name for name, _ in first.items() ^ now.items()}
+
+
+def find_changed_here(used: Mapping[str, Any], seed: int) -> str:
+    """Return the first of these ``variables`` and ``files`` that has another digest now; empty if there is none."""
+    now = describe_variables(os.environ, seed)
+    variables = (name for name, digest in used.get("variables", {}).items() if now.get(name) != digest)
+    present = ((name, digest) for name, digest in used.get("files", {}).items() if os.path.isfile(name))
+    files = (ascii(name) for name, digest in present if short_digest(sample_digest(name), seed) != digest)
+    return next(variables, "") or next(files, "")
