@@ -44,6 +44,10 @@ class FileSystem(Protocol):
         """Open a file to read. Errors while it is read become a :class:`DataError`, too."""
         ...
 
+    def read(self, path: str) -> bytes:
+        """Return the content of a small file, which another process may be replacing."""
+        ...
+
     def write(self, path: str, chunks: Chunks) -> int:
         """Write a file and the folders it needs. Return its size."""
         ...
@@ -56,8 +60,8 @@ class FileSystem(Protocol):
         """Give a folder another name, unless another process has done that."""
         ...
 
-    def remove(self, path: str) -> None:
-        """Remove a file, or a folder with its content."""
+    def remove(self, path: str, *, is_file: bool = False) -> None:
+        """Remove a file, or a folder with its content. ``is_file`` saves a listing."""
         ...
 
     def abort_uploads(self, is_abandoned: Callable[[str], bool]) -> None:
@@ -65,8 +69,11 @@ class FileSystem(Protocol):
         ...
 
 
-def open_file_system(location: str | os.PathLike[str]) -> FileSystem:
+def open_file_system(location: str | os.PathLike[str], *, is_private: bool = False) -> FileSystem:
     """Return the file system of a folder's path or an fsspec URL. Nothing is created.
+
+    Args:
+        is_private: whether only this user may read what is written, in a folder or through SFTP.
 
     Raises:
         UsageError: the protocol is unknown, or needs a package that is not installed.
@@ -74,18 +81,19 @@ def open_file_system(location: str | os.PathLike[str]) -> FileSystem:
     """
     text = os.fspath(location)
     if "://" not in text and "::" not in text:
-        return LocalFolder(Path(text))
+        return LocalFolder(Path(text), is_private=is_private)
     from fsspec.implementations.local import LocalFileSystem  # noqa: PLC0415  (fsspec takes time to import)
 
-    store = RemoteStore(text)
-    return LocalFolder(Path(store.root)) if isinstance(store.fs, LocalFileSystem) else store
+    store = RemoteStore(text, is_private=is_private)
+    return LocalFolder(Path(store.root), is_private=is_private) if isinstance(store.fs, LocalFileSystem) else store
 
 
 class LocalFolder:
     """A folder of a local (or mounted) file system."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, *, is_private: bool = False) -> None:
         self.root = root
+        self._mode = 0o700 if is_private else 0o777
         self._can_rename = True
 
     def __str__(self) -> str:
@@ -105,18 +113,22 @@ class LocalFolder:
         with _translate_errors("read", f"{self.root / path}"), (self.root / path).open("rb") as file:
             yield file
 
+    def read(self, path: str) -> bytes:
+        with self.open(path) as file:
+            return file.read()
+
     def write(self, path: str, chunks: Chunks) -> int:
         target = self.root / path
         with _translate_errors("write", f"{target}"):
-            target.parent.mkdir(parents=True, exist_ok=True)
-            size = self._write_and_rename(target, chunks) if self._can_rename else _write_file(target, chunks)
+            target.parent.mkdir(self._mode, parents=True, exist_ok=True)
+            size = self._write_and_rename(target, chunks) if self._can_rename else self._write_file(target, chunks)
             self._sync_folders(target.parent)
             return size
 
     def _write_and_rename(self, target: Path, chunks: Chunks) -> int:
         unfinished = target.with_name(f".{target.name}.new")
         try:
-            size = _write_file(unfinished, chunks)
+            size = self._write_file(unfinished, chunks)
             try:
                 unfinished.replace(target)
             except OSError as e:
@@ -124,11 +136,18 @@ class LocalFolder:
                     raise
                 self._can_rename = False
                 with unfinished.open("rb") as file:
-                    _write_file(target, iter(partial(file.read, _COPY_BYTES), b""))
+                    self._write_file(target, iter(partial(file.read, _COPY_BYTES), b""))
             return size
         finally:
             with suppress(OSError):
                 unfinished.unlink()
+
+    def _write_file(self, path: Path, chunks: Chunks) -> int:
+        with open(path, "wb", opener=partial(os.open, mode=self._mode & 0o666)) as file:
+            size = sum(file.write(c) for c in chunks)
+            file.flush()
+            os.fsync(file.fileno())
+        return size
 
     def duplicate(self, source: str, path: str) -> None:
         with _translate_errors("write", f"{self.root / path}"):
@@ -138,7 +157,7 @@ class LocalFolder:
         with _translate_errors("rename", f"{self.root / source}"), suppress(FileNotFoundError):
             (self.root / source).rename(self.root / path)
 
-    def remove(self, path: str) -> None:
+    def remove(self, path: str, *, is_file: bool = False) -> None:
         target = self.root / path
         with _translate_errors("remove", f"{target}"), suppress(FileNotFoundError):
             if target.is_dir():
@@ -182,18 +201,11 @@ class LocalFolder:
                 return
 
 
-def _write_file(path: Path, chunks: Chunks) -> int:
-    with path.open("wb") as file:
-        size = sum(file.write(c) for c in chunks)
-        file.flush()
-        os.fsync(file.fileno())
-    return size
-
-
 class RemoteStore:
     """Any other file system of fsspec. Its messages do not show the secrets in its URL."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, *, is_private: bool = False) -> None:
+        self._folder_options = {"mode": 0o700} if is_private and url.startswith(("sftp://", "ssh://")) else {}
         self._url, self._name = url, redact(url).rstrip("/")
         self._fs: Any = None
         self.root = self._connect()
@@ -224,6 +236,12 @@ class RemoteStore:
         with self._request("read", path), self.fs.open(self._full_path(path), "rb") as file:
             yield file
 
+    def read(self, path: str) -> bytes:
+        """A file of s3fs, once opened, fails if the object is no longer that of the last listing."""
+        with self._request("read", path):
+            self.fs.invalidate_cache()
+            return bytes(self.fs.cat_file(self._full_path(path)))
+
     def write(self, path: str, chunks: Chunks) -> int:
         at = self._full_path(path)
         with self._request("write", path):
@@ -248,9 +266,9 @@ class RemoteStore:
         with self._request("rename", source), suppress(FileNotFoundError):
             self.fs.mv(self._full_path(source), self._full_path(path), recursive=True)
 
-    def remove(self, path: str) -> None:
+    def remove(self, path: str, *, is_file: bool = False) -> None:
         folder, _, name = path.rpartition("/")
-        size = self.list_folder(folder).get(name)
+        size = 0 if is_file else self.list_folder(folder).get(name)
         if size is None:
             return
         with self._request("remove", path), suppress(FileNotFoundError):
@@ -321,10 +339,10 @@ class RemoteStore:
 
     def _make_folder(self, folder: str) -> None:
         try:
-            self.fs.makedirs(folder, exist_ok=True)
+            self.fs.makedirs(folder, exist_ok=True, **self._folder_options)
         except Exception:  # FTP and SFTP look first and create then, and another agent may come in between
             self.fs.invalidate_cache()
-            self.fs.makedirs(folder, exist_ok=True)
+            self.fs.makedirs(folder, exist_ok=True, **self._folder_options)
 
     @contextmanager
     def _request(self, action: str, path: str) -> Iterator[None]:

@@ -19,7 +19,7 @@ def check_strategy(text: str) -> str | None:
 
 
 def _parse(text: str) -> str:
-    from stretto.autotune import parse_strategy_or_auto  # noqa: PLC0415  (imports torch)
+    from stretto.autotune.auto import parse_strategy_or_auto  # noqa: PLC0415  (imports torch)
     from stretto.collectives import AllReduce  # noqa: PLC0415
 
     strategy = parse_strategy_or_auto(text)

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
+from support.backups import write_backup
 
 from stretto.cli._safety import SafetyNote
 from stretto.errors import DataError, UsageError
@@ -18,12 +19,14 @@ from stretto.hooks.messages.leader import TrainingHistory
 from stretto.joined.backup.buckets import check_url, find_run
 from stretto.joined.backup.keeper import BackupKeeper
 from stretto.joined.backup.lost_files import restore_lost
+from stretto.joined.backup.pacing import Pacing, find_least_pause
+from stretto.joined.backup.restoring import FoundBackup, find_intact
 from stretto.joined.backup.selection import Selection
 from stretto.joined.backup.source import BackupSource, StepNote
-from stretto.joined.backup.store import BackupStore
+from stretto.joined.backup.store import BackupStore, describe_damage
 from stretto.joined.hosts.on_hosts import can_resume
 from stretto.joined.launch import Launch
-from stretto.joined.machine.backup import FoundBackup, MachineBackup, SecretFinder
+from stretto.joined.machine.backup import MachineBackup, SecretFinder
 from stretto.joined.machine.saving import Saver
 from stretto.joined.saved.header import encode_header, read_header
 from stretto.joined.saved.run import read_run
@@ -90,7 +93,8 @@ class Leader:
 
     def restore(self):
         shutil.rmtree("new", ignore_errors=True)
-        FoundBackup(self.store, self.store.find()).restore(Path("state"), Path("new"))
+        FoundBackup(self.store, backup := self.store.find()).restore_files(Path("new"), Path("kept"))
+        Path("state").write_bytes(b"".join(self.store.read(backup.state)))
         return read_header(Path("state")).state.global_step, sorted(path.name for path in Path("new").iterdir())
 
 
@@ -260,7 +264,71 @@ def test_of_all_checkpoints_only_the_best_and_the_newest_whole_one_are_kept(lead
             Path("out/checkpoint-4/trainer_state.json").write_text("{")
         leader.back_up()
     assert leader.restore() == (4, ["checkpoint-1", "checkpoint-3"])
-    assert len(leader.store._system.list_folder("files")) == len(leader.store.find().files)
+    newest = leader.store.find()
+    leader.store.reject(newest)
+    assert len(leader.store._system.list_folder("files")) == len(newest.files | leader.store.find().files)
+
+
+def test_a_backup_with_a_missing_piece_gives_way_to_the_last_one_with_another_state(leader):
+    for step in (1, 2):
+        leader.save(step)
+        assert leader.back_up() and leader.back_up()
+    for step in (2, 1):
+        backup = leader.store.find()
+        assert backup.global_step == step and not describe_damage([leader.store])
+        (name,) = (name for name in leader.store._system.list_folder("files") if name.startswith(backup.state.digest))
+        leader.store._system.remove(f"files/{name}")
+    assert str(leader.store) in describe_damage([leader.store])
+
+
+@pytest.mark.parametrize("name", ["state", "best.pt"])
+def test_a_backup_with_a_flipped_bit_gives_way_to_the_one_before_and_the_last_one_is_named(tmp_path, name):
+    def flip(number):
+        for file in (tmp_path / "files").glob(f"{digests[number][name]}-*"):
+            content = file.read_bytes()
+            file.write_bytes(content[:-1] + bytes([content[-1] ^ 4]))
+
+    store = BackupStore(tmp_path)
+    state = Path(__file__).with_name("format-1.safetensors").read_bytes()
+    digests = {}
+    for step in (1, 2):
+        write_backup(store, RUN, Launch(command=()), step, state=state, files={b"best.pt": b"%d" % step})
+        digests[step] = {os.fsdecode(entry.path): entry.digest for entry in store.find().files.values()}
+    flip(2)
+    assert find_intact([tmp_path])[0].backup.global_step == 1
+    flip(1)
+    with pytest.raises(DataError, match=f"the backup in {tmp_path} is damaged.*delete that folder"):
+        find_intact([tmp_path])
+
+
+def test_a_backup_in_a_folder_and_what_it_restores_are_as_private_as_the_originals(tmp_path, leader):
+    def list_open(top):
+        return sorted(path.name for path in Path(top).rglob("*") if path.stat().st_mode & 0o044)
+
+    umask = os.umask(0o022)
+    try:
+        leader.save(1)
+        Path("out/private").mkdir(0o700)
+        Path("out/private/settings").write_text("settings")
+        assert leader.back_up() and leader.restore()
+        assert list_open("new") == ["checkpoint-1", "model", "trainer_state.json"]
+        assert not list_open(tmp_path / "bucket" / RUN)
+        Path("out").chmod(0o700)
+        assert leader.back_up() and leader.restore()
+        assert not list_open("new") and not Path("new").stat().st_mode & 0o077
+    finally:
+        os.umask(umask)
+
+
+def test_a_repository_of_hugging_face_gets_a_dozen_backups_an_hour():
+    now = 0
+    pacing = Pacing(5, lambda: now, find_least_pause("hf://me/model/runs"))
+    count = 0
+    for now in range(3600):  # noqa: B007
+        if pacing.is_due:
+            pacing.pause()
+            count += 1
+    assert count == 12 and not find_least_pause("hf://buckets/me/runs")
 
 
 def test_a_leader_that_lacks_the_best_checkpoint_does_not_remove_it_from_the_backup(leader):

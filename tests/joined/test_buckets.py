@@ -19,10 +19,10 @@ from support.network_namespaces import run_in_own_network
 from support.stores import seaweedfs
 
 from stretto.checkpoint import CheckpointStorage
-from stretto.checkpoint.filesystem import open_file_system
+from stretto.checkpoint.filesystem import RemoteStore, open_file_system
 from stretto.checkpoint.naming import create_run_name
 from stretto.checkpoint.retries import StoreFailure
-from stretto.joined.backup import upkeep
+from stretto.joined.backup import presence, upkeep
 from stretto.joined.backup.store import BackupStore
 from stretto.joined.launch import Launch
 
@@ -124,6 +124,24 @@ def test_a_refused_deletion_is_an_error_that_stops_neither_backups_nor_checkpoin
     assert f"cannot delete files in {URL}/new" in warning
 
 
+def test_a_heartbeat_that_is_renewed_after_each_listing_shows_a_living_run():
+    def check():
+        with imitated_s3(), pytest.MonkeyPatch.context() as patch:
+            writer = presence.connect(URL)
+            list_folder = RemoteStore.list_folder
+
+            def list_and_renew(*args):
+                names = list_folder(*args)
+                presence.write_heartbeat(writer, "run", "0")
+                return names
+
+            presence.write_heartbeat(writer, "run", "0")
+            patch.setattr(RemoteStore, "list_folder", list_and_renew)
+            assert presence.is_alive(URL, "run", lambda: None)
+
+    run_in_own_network(check)
+
+
 def test_a_key_that_may_only_use_objects_hears_what_the_bucket_keeps(warnings):
     def check():
         with imitated_s3() as (client, quirks):
@@ -162,7 +180,7 @@ def test_a_real_server_keeps_nothing_of_lost_leaders_and_its_versioning_is_named
             write_backup(first := BackupStore.in_bucket(URL, "first"), "first", LAUNCH, 1)
             care = lead(1, 2)
             assert first.find() and not client.exists("bucket/runs/lost/files/piece")
-            assert list_uploading_runs(client) == ["newer"] and len(client.find("bucket/runs/new")) == 2
+            assert list_uploading_runs(client) == ["newer"] and len(client.find("bucket/runs/new")) == 4
             begin_uploads(client, "new")
             care.close(is_finished=False)
             assert list_uploading_runs(client) == ["new", "newer"]
@@ -211,7 +229,7 @@ def test_a_run_deletes_its_old_backups_or_says_that_it_cannot(tmp_path, may_dele
                 wait_until(lambda: "stretto://" in log.read_text(), PATIENCE)
                 start("b", re.findall(r"stretto://\S+", log.read_text())[0])
                 # glob() would raise if the run deletes its probe between two requests.
-                wait_until(lambda: fnmatch.filter(client.find("bucket"), "bucket/runs/*/[3-9]-*.json"), PATIENCE)
+                wait_until(lambda: fnmatch.filter(client.find("bucket"), "bucket/runs/*/[4-9]-*.json"), PATIENCE)
                 (tmp_path / "hurry").touch()
                 assert [process.wait(PATIENCE) for process in started] == [0, 0], log.read_text()
             finally:
@@ -221,6 +239,6 @@ def test_a_run_deletes_its_old_backups_or_says_that_it_cannot(tmp_path, may_dele
             return [Path(key).name for key in client.find("bucket")]
 
     names = run_in_own_network(train)
-    assert (sum(name.endswith(".json") for name in names) <= 2) == may_delete
+    assert (sum(name.endswith(".json") for name in names) <= 3) == may_delete
     assert ("cannot delete" in log.read_text()) != may_delete
     assert "finished" in names

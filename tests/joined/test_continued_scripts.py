@@ -163,9 +163,41 @@ def test_a_log_that_the_jobs_of_a_sweep_share_loses_no_line(jobs):
     training.finish()
     lines = (training.project / "sweep.txt").read_text().splitlines()
     assert lines.count("of another job") == 1
-    saved = int(re.search(r"after step (\d+)", training.said)[1])
-    assert all(lines.count(str(step)) in ((1,) if step < saved else (1, 2)) for step in range(1, 61))
-    assert "other programs append to 'sweep.txt'" in training.said
+    assert all(lines.count(str(step)) == 1 for step in range(1, 61))
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_a_log_into_which_a_shell_script_sends_the_output_has_each_line_once(jobs, is_shared):
+    source = "print('setup', flush=True)\n" + LOOP + "    print('step', step, flush=True)"
+    shell = "os.dup2(os.open('log.txt', os.O_WRONLY | os.O_APPEND), 1)\ntrain()"
+    training = jobs(source=source, shell=shell, files={"log.txt": "of an earlier run\n"})
+    training.run(Stop(0.55, "power cut"))
+    with (log := training.project / "log.txt").open("a") as file:
+        file.write("of another job\n" * is_shared)
+    training.finish()
+    assert log.read_text().count("of another job") == is_shared
+    assert log.read_text().replace("of another job\n", "") == (training.top / "alone/log.txt").read_text()
+
+
+def test_files_that_the_script_lets_other_programs_write_or_updates_in_place_are_as_alone(jobs):
+    source = """
+        torch.manual_seed(0)
+        for step, _ in make_steps(model := nn.Linear(4, 1)):
+            if step % 5 == 0:
+                torch.save(model.state_dict(), "last.pt")
+                os.system(f"echo {step} >> steps.txt")
+                with open("count.txt", "r+") as file:
+                    file.write(str(len(file.read())))
+            if step == 20:
+                os.system("cp last.pt best.pt")
+    """
+    training = jobs(source=source, has_output=False, files={"count.txt": "0"})
+    training.run(Stop(0.45, "power cut"))
+    training.run(Stop(0.8, takes_disk=True))
+    training.project.mkdir(parents=True)
+    (training.project / "count.txt").write_text("0")
+    training.finish()
+    assert is_as_alone(training) and "begins again" not in training.said
 
 
 def test_hidden_files_stay_on_a_volume_that_outlasts_its_container(jobs, monkeypatch, tmp_path):
@@ -207,20 +239,52 @@ def test_what_another_program_has_written_into_a_file_of_the_run_is_kept(jobs):
     assert (training.project / copy).read_text() == "of another run" and table.read_text() == "60"
 
 
-def test_a_result_that_was_lost_with_the_disk_is_named_and_not_invented(jobs):
-    source = "model = nn.Linear(4, 1)\nfor step, _ in make_steps(model):\n    if step == 10:\n"
-    training = jobs(source=SEEDED + source + "        torch.save(model.state_dict(), 'best.pt')")
-    training.finish(Stop(0.5, takes_disk=True), Stop(0.8))
-    assert "'best.pt' got lost with an earlier machine" in training.said and not training.claims_match
-    assert not (training.project / "best.pt").exists()
+EARLY_BEST = """
+    torch.manual_seed(0)
+    for step, _ in make_steps(model := nn.Linear(4, 1)):
+        if step == 10:
+            torch.save(model.state_dict() | {"key": "%s"}, "best.pt")
+        if step == %d:
+            model.load_state_dict(torch.load("best.pt"), strict=False)
+"""
+TOKEN = "hf_" + "x3" * 17
 
 
-def test_events_that_were_lost_with_the_disk_are_written_again_and_named(jobs):
+def test_what_the_script_writes_beside_itself_outlives_its_disk(jobs):
+    training = jobs(source=EARLY_BEST % ("", 55), has_output=False)
+    training.finish(Stop(0.4, takes_disk=True), Stop(0.2, takes_disk=True), Stop(0.8, "power cut", takes_disk=True))
+    assert is_as_alone(training) and "begins again" not in training.said
+
+
+@pytest.mark.parametrize("read_at", [55, 0], ids=["reads it", "ends with it"])
+def test_a_script_whose_file_is_in_no_backup_is_trained_again(jobs, read_at):
+    training = jobs(source=EARLY_BEST % (TOKEN, read_at))
+    training.finish(Stop(0.5, takes_disk=True))
+    assert "'best.pt' (it contains a secret)" in training.said and "begins again" in training.said
+    assert is_as_alone(training)
+
+
+def test_events_outside_the_output_outlive_their_disk(jobs):
     pytest.importorskip("torch.utils.tensorboard")
     source = "from torch.utils.tensorboard import SummaryWriter\nwriter = SummaryWriter('logs')\n"
     training = jobs(source=source + LOOP + "    writer.add_scalar('loss', loss.item(), step)\nwriter.close()")
     training.finish(Stop(0.4, takes_disk=True), Stop(0.8, "power cut"))
-    assert not training.list_differences() and "the replay has written 'logs/" in training.said
+    assert is_as_alone(training) and "begins again" not in training.said
+
+
+@pytest.mark.parametrize("damaged", ["newest", "all", "on the disk"])
+def test_a_damaged_save_gives_way_to_a_whole_backup_or_is_named(jobs, damaged):
+    training = jobs(source=LOOP + "    pass")
+    training.run(Stop(0.8, takes_disk=damaged != "on the disk"))
+    states = sorted(training.top.glob("bucket/*/files/state*"), key=os.path.getmtime)
+    for file in {"newest": states[-1:], "all": states}.get(damaged, training.disk.rglob("saved.safetensors")):
+        content = file.read_bytes()
+        file.write_bytes(content[:-1] + bytes([content[-1] ^ 4]))
+    if damaged == "all":
+        assert training.run() and f"the backup in {states[0].parents[1]} is damaged" in training.said
+        shutil.rmtree(states[0].parents[1])
+    training.finish()
+    assert is_as_alone(training) and ("replays its finished steps" in training.said) == (damaged != "all")
 
 
 def test_an_event_file_that_stays_open_as_under_tensorboardx_is_restored_like_any_log(jobs):
@@ -231,7 +295,7 @@ def test_an_event_file_that_stays_open_as_under_tensorboardx_is_restored_like_an
     training = jobs(source=source)
     training.finish(Stop(0.5))
     sizes = [os.path.getsize(top / "out/events.out.tfevents.1") for top in (training.project, training.top / "alone")]
-    assert sizes[0] == sizes[1] and "the replay has written" not in training.said
+    assert sizes[0] == sizes[1] and "begins again" not in training.said
 
 
 def test_a_backup_has_a_small_file_as_it_was_at_the_save(jobs):

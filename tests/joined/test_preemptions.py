@@ -292,12 +292,6 @@ for _ in range(30):
     assert real_pace_jobs(source=LOOP + forks).run() == 0
 
 
-def test_a_run_without_output_says_that_the_files_of_its_script_are_not_backed_up(real_pace_jobs):
-    training = real_pace_jobs(has_output=False, habits=("open log",))
-    training.run(interrupt=at_step(training, 10, lambda job: job.terminate()))
-    assert "the backup lacks the files that the script writes" in training.said
-
-
 def test_a_job_continues_from_a_mount_that_cannot_rename_in_a_home_without_locks(real_pace_jobs, monkeypatch):
     def refuse(*_):
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))

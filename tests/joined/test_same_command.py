@@ -116,6 +116,14 @@ def test_a_job_elsewhere_keeps_its_run_until_its_heartbeat_ends(job, join, monke
     assert job(moves=True).resumes == ("run-0",)
 
 
+def test_a_heartbeat_that_is_empty_while_it_is_written_is_no_end(tmp_path, monkeypatch):
+    (heartbeat := tmp_path / "run/alive-0").parent.mkdir()
+    heartbeat.touch()
+    clock = SimpleNamespace(time=time.time, monotonic=time.monotonic, sleep=lambda _: heartbeat.write_text("4e9"))
+    monkeypatch.setattr(presence, "time", clock)
+    assert presence.is_alive(f"file://{tmp_path}", "run", lambda: None)
+
+
 @pytest.mark.parametrize("fate", ["was stopped", "has finished"])
 def test_a_run_that_ends_while_a_job_waits_for_it_is_left(job, monkeypatch, fate):
     def end(*_):

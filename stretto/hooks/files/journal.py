@@ -11,12 +11,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
-from zlib import crc32
 
 from .config import ResumeConfig
+from .logs import LogEnds
 
-RECENT: Final = "recent-"
-"""Begins the folders with the small files that the script has replaced since a sync point."""
 OUTPUT: Final = "{output}"
 """Stands for the folder of ``--output`` in the name of a file."""
 _KEEPS_FOLDERS: Final = "keeps-folders"
@@ -36,6 +34,7 @@ class Written:
         base: the size of an existing file before the first append.
         is_appended: whether it notes the size at which it leaves the file.
         is_shared: whether another program appends to the file too.
+        is_removed: whether it has ever deleted or renamed the file.
     """
 
     is_new: bool = True
@@ -46,12 +45,14 @@ class Written:
     base: int | None = None
     is_appended: bool = False
     is_shared: bool = False
+    is_removed: bool = False
 
     def add(self, later: Written) -> None:
         self.is_of_training |= later.is_of_training
         self.is_stream |= later.is_stream
         self.is_appended |= later.is_appended
         self.is_shared |= later.is_shared
+        self.is_removed |= later.is_removed
 
 
 class Journal:
@@ -74,6 +75,8 @@ class Journal:
         self.written: dict[Path, Written] = {}
         self.replayed: dict[Path, Written] = {}
         self.renamed: dict[Path, Path] = {}
+        self._former_names: dict[Path, list[Path]] = {}
+        self.log_ends = LogEnds(self.folder)
         self.read: dict[Path, str] = {}
         self.boundary = 0.0
 
@@ -100,16 +103,19 @@ class Journal:
             for entries in (self.written, self.replayed):
                 entries.setdefault(path, Written(**value)).add(Written(**value))
         elif kind == "renamed":
-            self.renamed = {old: Path(value) if new == path else new for old, new in self.renamed.items()}
-            self.renamed[path] = Path(value)
-            self.renamed.pop(Path(value), None)
-            self.written.pop(path, None)
+            self._follow_rename(path, Path(value))
         elif kind == "read":
             self.read[path] = value
         elif kind == "boundary":
             self.boundary = value
         elif kind == "hidden":
             self.replayed = {}
+
+    def _follow_rename(self, path: Path, new: Path) -> None:
+        self._former_names[new] = names = [*self._former_names.pop(path, ()), path]
+        self.renamed |= dict.fromkeys(names, new)
+        self.renamed.pop(new, None)
+        self.written.pop(path, None)
 
     @property
     def is_rewound(self) -> bool:
@@ -163,21 +169,6 @@ class Journal:
 
     def is_in_project(self, path: Path) -> bool:
         return any(root and path.is_relative_to(root) for root in (self.config.project, self.config.output))
-
-    # Logs that other programs may append to
-
-    def end_file_of(self, path: Path) -> Path:
-        """Return the file that has the size at which the command has left a log."""
-        return self.folder / f"end-{crc32(os.fsencode(path))}"
-
-    def note_end(self, path: Path, size: int) -> None:
-        with open(os.open(self.end_file_of(path), os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
-            file.write(b"%20d" % size)
-
-    def has_foreign_lines(self, path: Path, size: int) -> bool:
-        with suppress(OSError, ValueError):
-            return size > int(self.end_file_of(path).read_bytes())
-        return False
 
     # Results and data
 

@@ -24,7 +24,6 @@ from ..intercept.entropy import ENTROPY
 from ..intercept.patch import Function
 from ..shared import attachments
 from ..shared.attachments import Attachments
-from ..shared.checkpoints import is_checkpoint_name
 from ..shared.features import Feature
 from ..shared.logging import logger
 from ..shared.seeds import derive_seed
@@ -122,6 +121,11 @@ class CommandProcess:
 
     # The end of a training process
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether it is exiting with an error."""
+        return self._has_failed or hasattr(sys, "last_value")
+
     def _exit(self, proceed: Function, code: object = None, /) -> None:
         self._has_failed = code not in (None, 0)
         proceed(code)
@@ -136,7 +140,7 @@ class CommandProcess:
         has_trained = (self._marks / f"{_TRAINED}{self.name}").exists()
         if not (has_trained and self._is_first_rank and os.getpid() == self._pid):
             return
-        if self._has_failed or hasattr(sys, "last_value") or self._room < 0 or self.watch.journal.is_rewound:
+        if self.has_failed or self._room < 0 or self.watch.journal.is_rewound:
             return
         self.watch.flush()
         with self.watch.paused(), suppress(OSError):
@@ -152,9 +156,8 @@ class CommandProcess:
         if left is None:
             self.obstacle = "it has failed, or has printed too much into a pipe"
             return
-        lost = [path for path in self.files.list_lost(left["files"]) if not any(map(is_checkpoint_name, path.parts))]
-        if lost:
-            self.obstacle = f"{os.path.relpath(lost[0])!r} is lost. Keep such files in the folder of --output"
+        if lost := self.files.list_lost(left["files"]):
+            self.obstacle = f"{os.path.relpath(lost[0])!r} is lost"
             return
         if self._is_first_rank:
             self.files.show(left["files"], until=left["time"])

@@ -4,6 +4,7 @@
    its first start: it picks the same numbered folder, and finds no checkpoint of its own.
 2. Whatever it writes while it replays is discarded.
 3. When it arrives at the save, it gets the files of that moment, under the names that it has chosen this time.
+4. A file of which that version is gone is marked. If the script reads it, or ends with it, the training begins again.
 
 Hiding only renames. If the command ends before it arrives, or at the next start after a power cut, the files return.
 """
@@ -13,50 +14,33 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import stat
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections import deque
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
-from itertools import takewhile
+from itertools import islice, takewhile
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+from ..shared.checkpoints import is_checkpoint_name
 from ..shared.saved_files import MAX_SETTINGS_BYTES, sample_digest
-from .journal import RECENT, Journal, Written
-from .undo_log import ARCHIVE, link_or_copy, list_open_files, move_file, walk_files
+from .journal import OUTPUT, Journal, Written
+from .logs import LogEnd
+from .saved_versions import SavedFile, VersionFinder, begin_keeping, drop, is_wrong, mark_wrong
+from .undo_log import ARCHIVE, copy_file, detach, link_or_copy, list_open_files, make_archive, move_file, walk_files
 
 _VARYING: Final = re.compile(r"tmp\w{8}|[a-zA-Z]*\d[a-zA-Z\d]*")
 """Matches the parts of a name that may be a date, a number or a random text."""
-_RECENT_SECONDS: Final = 1800.0
-"""The last save is younger, unless saving takes minutes."""
-_SNIFFED_BYTES: Final = 4096
 _WRITING_SECONDS: Final = 2.0
 _HIDDEN: Final = "hidden"
 
 
-@dataclass
-class SavedFile(Written):
-    """A file or a folder at the moment of a save."""
+class Restored(NamedTuple):
+    """``moved``: the new names of dated or numbered files, by their former names. ``unfit``: open files that differ."""
 
-    size: int = 0
-    digest: str = ""
-
-
-@dataclass
-class Restored:
-    """The files that are not as they were at the save.
-
-    Attributes:
-        lost: those of which there is no version.
-        later: those that are of a later step. The script is going to write them again.
-        rebuilt: those that the replay has written.
-        moved: the new names of dated or numbered ones, by their former names.
-    """
-
-    lost: list[Path]
-    later: list[Path]
-    rebuilt: list[Path]
     moved: dict[Path, Path]
+    unfit: list[Path]
 
 
 class RunFiles:
@@ -72,19 +56,38 @@ class RunFiles:
     def describe(self) -> dict[str, Any]:
         """Return the run's files as JSON, by their names."""
         self._journal.refresh()
-        for folder in self._journal.folder.glob(f"kept/{RECENT}*"):
-            if folder.stat().st_mtime < time.time() - _RECENT_SECONDS:
-                shutil.rmtree(folder, ignore_errors=True)
         found = {}
+        in_use = list_open_files("self")
         for path, one in self._journal.list_results().items():
             with suppress(OSError):
-                status = path.lstat()
-                stamp = status.st_size, status.st_mtime_ns
-                if path not in self._digests or self._digests[path][0] != stamp:
-                    self._digests[path] = stamp, sample_digest(path, status.st_size)
-                saved = SavedFile(**vars(one), size=status.st_size, digest=self._digests[path][1])
-                found[self._journal.name_of(path)] = vars(saved)
+                found[self._journal.name_of(path)] = vars(self._describe(path, one, path in in_use))
         return found
+
+    def _describe(self, path: Path, one: Written, is_open: bool) -> SavedFile:
+        status = path.lstat()
+        stamp = status.st_size, status.st_mtime_ns
+        if path not in self._digests or self._digests[path][0] != stamp:
+            self._digests[path] = stamp, sample_digest(path, status.st_size)
+        link = os.readlink(path) if stat.S_ISLNK(status.st_mode) else ""
+        return SavedFile(
+            **vars(one),
+            size=-1 if not link and is_wrong(path) else status.st_size,
+            digest=self._digests[path][1],
+            modified=status.st_mtime_ns,
+            mode=stat.S_IMODE(status.st_mode),
+            link=link,
+            is_open=is_open and not one.is_stream,
+        )
+
+    def describe_save(self) -> dict[str, Any]:
+        """Return what a save must know of the files. From now on, their versions are kept for it."""
+        journal = self._journal
+        saved: dict[str, Any] = {"files": self.describe(), "time": time.time(), "used": journal.list_used()}
+        begin_keeping(journal, saved["time"])
+        return saved | {"lines": {journal.name_of(log): journal.log_ends.read(log).lines for log in self._list_logs()}}
+
+    def _list_logs(self) -> list[Path]:
+        return [path for path, one in self._journal.written.items() if one.is_appended]
 
     def _read(self, described: Mapping[str, Any]) -> dict[Path, SavedFile]:
         saved = ((self._journal.path_of(name), SavedFile(**fields)) for name, fields in described.items())
@@ -92,6 +95,9 @@ class RunFiles:
 
     def _place_of(self, path: Path) -> Path:
         return self._find_store(path.parent) / path.relative_to("/")
+
+    def _make_finder(self) -> VersionFinder:
+        return VersionFinder(self._journal, lambda: self._list_hidden().values())
 
     def _find_store(self, folder: Path) -> Path:
         """Return where the files of a folder are hidden. They stay on their disk, which may outlast the journal's."""
@@ -124,16 +130,20 @@ class RunFiles:
             journal.add("renamed", former, str(path))
         journal.refresh()
         saved = self._read(described)
+        for path in self._list_deleted_by_user(saved):
+            drop(journal, path)
         for path in () if journal.written else added:  # (this is another disk, and the backup is later than the save)
             if path not in saved and path.lstat().st_mtime > saved_at:
                 journal.add("written", path, Written(is_folder=path.is_dir(), is_of_training=True))
         for path in saved.keys() - journal.written.keys():
-            journal.add("written", path, {key: vars(saved[path])[key] for key in vars(Written())})
+            self._adopt(path, saved[path])
         journal.refresh()
         self._return_hidden()  # (from a job whose journal is lost)
-        for path in filter(os.path.isfile, journal.written):
-            if journal.written[path].is_appended and journal.has_foreign_lines(path, path.stat().st_size):
-                journal.add("written", path, Written(is_shared=True))
+        for log in filter(os.path.isfile, self._list_logs()):
+            end = journal.log_ends.read(log)
+            if end.has_foreign_lines(log.stat().st_size):
+                journal.add("written", log, Written(is_shared=True))
+            journal.log_ends.write(log, LogEnd(end.size, 0, end.most_lines))
         self._drop_repeated()
         journal.add("hidden")
         journal.refresh()
@@ -144,15 +154,30 @@ class RunFiles:
         results |= {path: Written(is_folder=path.is_dir()) for path in added if path not in journal.written}
         for path, one in sorted(results.items(), reverse=True):
             if one.is_folder:
-                self._place_of(path).mkdir(parents=True, exist_ok=True)
-                if not journal.keeps_folders:
-                    with suppress(OSError):
-                        path.rmdir()
+                self._hide_folder(path)
             elif self._counts(path):
                 self._hide_file(path)
         for path in (path for path, one in results.items() if not one.is_new and path not in added):
             self._show_original(path, results[path])
         return copies
+
+    def _adopt(self, path: Path, saved: SavedFile) -> None:
+        """Note a file that the run has written on another disk. Outside the output, this one has the original."""
+        is_original = not (saved.is_new or saved.is_stream or self._journal.name_of(path).startswith(OUTPUT))
+        if is_original and path.is_file():
+            _copy(path, self._original_of(path))
+        self._journal.add("written", path, saved.written)
+
+    def _original_of(self, path: Path) -> Path:
+        return self._journal.folder / "kept" / "first" / path.relative_to("/")
+
+    def _list_deleted_by_user(self, saved: Mapping[Path, SavedFile]) -> list[Path]:
+        """A user may make room by deleting some files of a numbered series, such as old checkpoints."""
+        written = self._journal.written
+        files = {path for path in saved.keys() & written.keys() if not written[path].is_folder}
+        gone = {path for path in files if not (os.path.lexists(path) or written[path].is_removed)}
+        series = {mask(str(path)) for path in files - gone}
+        return [path for path in gone if mask(str(path)) in series]
 
     def _list_changed_by_others(self) -> list[Path]:
         """The runs of a sweep may all update one table. The command itself writes a small file in a moment."""
@@ -160,14 +185,22 @@ class RunFiles:
         files = (path for path, one in self._journal.list_results().items() if not one.is_stream and path.is_file())
         return [path for path in files if path.stat().st_size <= MAX_SETTINGS_BYTES and path.stat().st_mtime > since]
 
+    def _hide_folder(self, path: Path) -> None:
+        self._place_of(path).mkdir(parents=True, exist_ok=True)
+        with suppress(OSError):
+            self._place_of(path).chmod(stat.S_IMODE(path.stat().st_mode) | 0o700)
+            if not self._journal.keeps_folders:
+                path.rmdir()
+
     def _hide_file(self, path: Path) -> None:
         if os.path.isfile(path) or os.path.islink(path):
             move_file(path, self._place_of(path))
-        self._journal.end_file_of(path).unlink(missing_ok=True)
+        if path in self._journal.written and self._journal.written[path].is_appended:
+            self._journal.log_ends.note_size(path, -1)
 
     def _show_original(self, path: Path, one: Written) -> None:
         """If that was lost with another disk, the latest version is the closest one."""
-        original = self._journal.folder / "kept" / "first" / path.relative_to("/")
+        original = self._original_of(path)
         source = original if os.path.lexists(original) else self._place_of(path)
         if os.path.lexists(source):
             _copy(source, path, one.base)
@@ -192,86 +225,87 @@ class RunFiles:
         stores = self._list_stores()
         for store in stores:
             for folder, _, _ in os.walk(store):
-                rename("/" / Path(folder).relative_to(store)).mkdir(parents=True, exist_ok=True)
+                _make_folder(rename("/" / Path(folder).relative_to(store)), os.stat(folder).st_mode)
         for path, place in self._list_hidden().items():
             if path in self._journal.written and self._journal.written[path].is_appended:
-                self._journal.note_end(path, place.lstat().st_size)
+                self._journal.log_ends.note_size(path, place.lstat().st_size)
             move_file(place, rename(path))
         for store in stores:
             shutil.rmtree(store if store.parent == self._journal.folder else store.parent, ignore_errors=True)
 
     # During the replay
 
-    def show(self, described: Mapping[str, Any], *, until: float = 0.0) -> Restored:
+    def show(self, described: Mapping[str, Any], *, until: float = 0.0) -> None:
         """Give the script copies of what a finished training has left, and of unlisted files from before ``until``."""
         self._journal.refresh()
         saved = self._read(described)
         names = _Names(saved, self._journal.replayed)
-        result = Restored([], [], [], {})
+        finder = self._make_finder()
         for path, one in saved.items():
             target = names.translate(path)
             if one.is_folder:
-                target.mkdir(parents=True, exist_ok=True)
-            elif not _has(target, one) and (until or not one.is_stream):
-                source = self._find_version(path, one)
-                if source is None and os.path.lexists(self._place_of(path)):
-                    source = self._place_of(path)
-                    result.later.append(target)
-                if source is None:
-                    result.lost.append(target)
-                else:
-                    size = None if target in result.later and not one.is_stream else one.size
-                    _copy(source, target, size, in_place=one.is_stream)
-                    self._journal.add("written", target, Written(step=one.step))
+                _make_folder(target, one.mode)
+            elif not one.begins(target) and (until or not one.is_stream):
+                self._show_file(path, one, finder, target)
         for path, place in self._list_hidden().items() if until else ():
             if path not in self._journal.written and place.lstat().st_mtime < until:
                 _copy(place, path)
-        return result
+
+    def _show_file(self, path: Path, saved: SavedFile, finder: VersionFinder, target: Path) -> None:
+        """The version must outlast this job, although the journal of another disk may have kept it so far."""
+        if saved.link:
+            _link(saved.link, target)
+        elif (source := finder.find(path, saved, self._place_of(path))) is not None:
+            _copy(source, target, saved.size, in_place=saved.is_stream)
+            with suppress(OSError):
+                (kept := self._journal.folder / "kept" / "0").mkdir(parents=True, exist_ok=True)
+                os.link(source, kept / f"{saved.digest}-{saved.modified}")
+        elif finder.is_dropped(path) or not saved.is_of_training:
+            return
+        else:
+            mark_wrong(target)
+        self._journal.add("written", target, Written(step=saved.step))
 
     def list_lost(self, described: Mapping[str, Any]) -> list[Path]:
         """Return the files of which :meth:`show` would not find the described version."""
         self._journal.refresh()
-        files = ((path, one) for path, one in self._read(described).items() if not one.is_folder)
-        return [path for path, one in files if not _has(path, one) and self._find_version(path, one) is None]
+        finder = self._make_finder()
+        files = ((path, one) for path, one in self._read(described).items() if not (one.is_folder or one.link))
+        missing = ((path, one) for path, one in files if not (finder.is_dropped(path) or one.begins(path)))
+        return [path for path, one in missing if finder.find(path, one, self._place_of(path)) is None]
 
     def keep_versions(self) -> None:
         """Call it when a process has ended its training. A shell may move its files out of the journal's sight."""
         for path in filter(os.path.isfile, self._journal.list_results()):
             link_or_copy(path, self._journal.folder / "kept" / repr(self._journal.boundary) / path.relative_to("/"))
 
-    def _find_version(self, path: Path, saved: SavedFile) -> Path | None:
-        """The script may have renamed the file since, or may have begun to append to a small one."""
-        saved = replace(saved, is_stream=saved.is_stream or 0 <= saved.size <= MAX_SETTINGS_BYTES)
-        if _has(self._place_of(path), saved):
-            return self._place_of(path)
-        others = (*walk_files(self._journal.folder / "kept"), *self._list_hidden().values()) if saved.size else ()
-        return next((one for one in others if _has(one, saved)), None)
-
     # At the save
 
-    def restore(self, described: Mapping[str, Any]) -> Restored:
-        """Replace what the replay has written with the files of the save."""
+    def restore(self, save: Mapping[str, Any]) -> Restored:
+        """Replace what the replay has written with the files of a save, or mark them. See :meth:`describe_save`."""
         journal = self._journal
         journal.refresh()
-        saved = {path: one for path, one in self._read(described).items() if not self._is_shared(path)}
+        saved = {path: one for path, one in self._read(save["files"]).items() if not self._is_shared(path)}
         names = _Names(saved, journal.replayed)
         in_use = list_open_files()
         self._discard_replay(keeps=in_use | {names.translate(path) for path in saved})
         (journal.folder / "rewound").unlink()  # From here on, a path may have a file of the run.
-        result = Restored([], [], [], names.moved)
-        files = {path: one for path, one in saved.items() if not one.is_folder}
-        sources = {path: self._find_version(path, one) for path, one in files.items()}
-        for path in sorted(files, key=lambda path: sources[path] == self._place_of(path)):  # (copies before moves)
-            self._restore_file(path, files[path], sources[path], names.translate(path), in_use, result)
-        for path, one in saved.items():
-            if one.is_folder:
-                names.translate(path).mkdir(parents=True, exist_ok=True)
-            if names.translate(path) != path:
-                journal.add("renamed", path, str(names.translate(path)))
-                journal.add("written", names.translate(path), {key: vars(one)[key] for key in vars(Written())})
+        begin_keeping(journal, save["time"])
+        for path in sorted(path for path, one in saved.items() if one.is_folder):
+            _make_folder(names.translate(path), saved[path].mode)
+        unfit = self._restore_files({path: one for path, one in saved.items() if not one.is_folder}, names, in_use)
+        for path in (path for path in saved if names.translate(path) != path):
+            journal.add("renamed", path, str(names.translate(path)))
+            journal.add("written", names.translate(path), saved[path].written)
+        self._restore_ends(save.get("lines", {}), names)
         self._sort_out_rest(saved, in_use)
+        self._mark_later(save["time"], names)
         self._return_hidden(names.translate)
-        return result
+        return Restored(names.moved, unfit)
+
+    def list_wrong(self) -> list[Path]:
+        self._journal.refresh()
+        return list(filter(is_wrong, self._journal.written))
 
     def give_up_hidden(self) -> None:
         """Keep what the script has written, since it trains from its beginning."""
@@ -283,31 +317,61 @@ class RunFiles:
     def _is_shared(self, path: Path) -> bool:
         return path in self._journal.written and self._journal.written[path].is_shared
 
-    def _restore_file(
-        self, path: Path, saved: SavedFile, source: Path | None, target: Path, in_use: set[Path], result: Restored
-    ) -> None:
+    def _restore_files(self, files: Mapping[Path, SavedFile], names: _Names, in_use: set[Path]) -> list[Path]:
+        finder = self._make_finder()
+        whole = {path: one for path, one in files.items() if not one.is_open or names.translate(path) in in_use}
+        sources = {path: finder.find(path, one, self._place_of(path)) for path, one in whole.items()}
+        unfit = []
+        for path in sorted(files, key=lambda path: sources.get(path) == self._place_of(path)):  # (copies before moves)
+            target = names.translate(path)
+            if sources.get(path) is None and finder.is_dropped(path):
+                _remove(target, self._place_of(path))
+            elif target not in in_use:
+                self._restore_file(path, files[path], sources.get(path), target)
+            elif not self._restore_open_file(files[path], sources[path], target):
+                unfit.append(target)
+        for path in files:
+            self._place_of(path).unlink(missing_ok=True)
+        return unfit
+
+    def _restore_open_file(self, saved: SavedFile, source: Path | None, target: Path) -> bool:
+        """Return whether that has worked. An archive cannot go on after other bytes than it has written."""
+        if source is not None and (saved.is_stream or self._journal.replayed.get(target, saved).is_stream):
+            _copy(source, target, saved.size, in_place=True)
+            return True
+        return saved.is_at(target)
+
+    def _restore_file(self, path: Path, saved: SavedFile, source: Path | None, target: Path) -> None:
         own = self._place_of(path)
-        is_stream = saved.is_stream or self._journal.replayed.get(target, saved).is_stream
-        if target in in_use and not is_stream:  # (an open archive cannot go on after other bytes)
-            result.rebuilt += [target] * (not _has(target, saved))
-            return
-        if source is None and _has(target, replace(saved, is_stream=False)) and target.lstat().st_nlink == 1:
-            pass
-        elif source is None and not os.path.lexists(own):
-            is_log = _is_text(target) or (is_stream and target.is_file())
-            (result.rebuilt if is_log else result.lost).extend([target] * saved.is_of_training)
-            if saved.is_of_training and not is_log:
-                target.unlink(missing_ok=True)
-        elif source is None:
-            _copy(own, target, in_place=target in in_use)
-            result.later += [target] * saved.is_of_training
-        elif source == own and target not in in_use and not is_stream and _has(own, saved):
-            move_file(source, target)
+        if saved.link:
+            _link(saved.link, target)
+        elif source == own and own.lstat().st_size == saved.size:
+            move_file(own, target)
+        elif source is not None:
+            _copy(source, target, saved.size)
+        elif saved.is_at(target) and not saved.is_open:
+            detach(target, keeps_content=True)
         else:
-            _copy(source, target, saved.size, in_place=target in in_use)
-        own.unlink(missing_ok=True)
-        if saved.is_appended and target.is_file():
-            self._journal.note_end(target, target.stat().st_size)
+            if os.path.lexists(own):
+                _copy(own, target)
+            if saved.is_of_training:  # (otherwise the setup has just written it again)
+                mark_wrong(target)
+
+    def _restore_ends(self, lines: Mapping[str, int], names: _Names) -> None:
+        journal = self._journal
+        journal.refresh()
+        counts = {names.translate(journal.path_of(name)): count for name, count in lines.items()}
+        for log in filter(os.path.isfile, self._list_logs()):
+            count = counts.get(log, 0)
+            most = journal.log_ends.read(log).most_lines if lines and self._is_shared(log) else count
+            journal.log_ends.write(log, LogEnd(log.stat().st_size, count, most))
+
+    def _mark_later(self, saved_at: float, names: _Names) -> None:
+        """If the replay has written a file that the journal does not know, compiled code of the command writes it."""
+        for path, place in self._list_hidden().items():
+            if os.path.lexists(names.translate(path)) and place.lstat().st_mtime > saved_at:
+                mark_wrong(place)
+                self._journal.add("written", names.translate(path), Written(is_of_training=True))
 
     def _sort_out_rest(self, saved: Mapping[Path, SavedFile], in_use: set[Path]) -> None:
         """The script is going to repeat what it has written after the save. What others have written returns."""
@@ -325,6 +389,7 @@ class RunFiles:
     def _archive(self, file: Path, transfer: Callable[[Path, Path], None] = move_file) -> Path:
         """The output itself must stay as the script has it."""
         moment = time.strftime("%Y%m%d-%H%M%S", time.localtime(file.lstat().st_mtime))
+        make_archive(self._journal.folder.parent / ARCHIVE)
         transfer(file, target := self._journal.folder.parent / ARCHIVE / moment / file.name)
         return target
 
@@ -348,28 +413,41 @@ class _Names:
 
     def __init__(self, saved: Mapping[Path, Written], replayed: Mapping[Path, Written]) -> None:
         self.moved: dict[Path, Path] = {}
-        unpaired = {path: one for path, one in replayed.items() if one.is_new}
+        self._saved = saved
+        self._unpaired = {path: one for path, one in replayed.items() if one.is_new}
+        self._alike: dict[tuple[object, ...], deque[Path]] = {}
+        for path, one in self._unpaired.items():
+            for key in _list_likenesses(path, one):
+                self._alike.setdefault(key, deque()).append(path)
         for path, one in saved.items():
             here = self.translate(path)
             if here in replayed or not one.is_new:
-                unpaired.pop(here, None)
+                self._unpaired.pop(here, None)
                 continue
-            alike = [
-                other
-                for other, new in unpaired.items()
-                if (other.parent, new.is_folder, new.step) == (here.parent, one.is_folder, one.step)
-                and path.with_name(other.name) not in saved
-                and (mask(other.name) == mask(path.name) or (one.is_of_training and other.suffix == path.suffix))
-            ]
-            if alike:
-                self.moved[path] = min(alike, key=lambda other: mask(other.name) != mask(path.name))
-                del unpaired[self.moved[path]]
+            keys = _list_likenesses(here, one)[: 1 + one.is_of_training]
+            if (other := next(filter(None, (self._pop_alike(path, key) for key in keys)), None)) is not None:
+                self.moved[path] = other
+
+    def _pop_alike(self, path: Path, key: tuple[object, ...]) -> Path | None:
+        others = self._alike.get(key)
+        while others:
+            other = others.popleft()
+            if path.with_name(other.name) not in self._saved and other in self._unpaired:
+                del self._unpaired[other]
+                return other
+        return None
 
     def translate(self, path: Path) -> Path:
         for top in (path, *path.parents) if self.moved else ():
             if top in self.moved:
                 return self.moved[top] / path.relative_to(top)
         return path
+
+
+def _list_likenesses(path: Path, one: Written) -> list[tuple[object, ...]]:
+    """Return what a path has in common with that of another start: its name without numbers, or at least its type."""
+    place = path.parent, one.is_folder, one.step
+    return [(*place, "name", mask(path.name)), (*place, "suffix", path.suffix)]
 
 
 def _find_renamed(saved: Mapping[Path, SavedFile], present: Collection[Path]) -> dict[Path, Path]:
@@ -379,21 +457,11 @@ def _find_renamed(saved: Mapping[Path, SavedFile], present: Collection[Path]) ->
         unknown.setdefault(mask(str(path)), []).append(path)
     names = _Names({}, {})
     for path, one in saved.items():
-        if one.size > 0 and not os.path.lexists(path):
-            grown = replace(one, is_stream=one.is_stream or one.size <= MAX_SETTINGS_BYTES)
-            for other in [other for other in unknown.get(mask(str(path)), ()) if _has(other, grown)][:1]:
+        if one.size > 0 and not os.path.lexists(names.translate(path)):
+            for other in islice(filter(one.begins, unknown.get(mask(str(path)), ())), 1):
                 pairs = zip((path, *path.parents), (other, *other.parents), strict=True)
                 names.moved |= {old: new for old, new in pairs if old.name != new.name and not os.path.lexists(old)}
     return {path: names.translate(path) for path in saved if names.translate(path) != path}
-
-
-def find_replaced_version(journals: Iterable[Path], path: Path, described: Mapping[str, Any]) -> Path | None:
-    """Return the kept copy of a small file, if the script has written that anew since it was described."""
-    saved = replace(SavedFile(**described), is_stream=True)
-    if saved.is_folder or not 0 < saved.size <= MAX_SETTINGS_BYTES or _has(path, saved):
-        return None
-    copies = (folder / path.relative_to("/") for journal in journals for folder in journal.glob("kept/*"))
-    return next((one for one in copies if _has(one, saved)), None)
 
 
 def mask(name: str) -> str:
@@ -409,26 +477,31 @@ def _find_disk(path: Path) -> int:
     return next(filter(os.path.isdir, (path, *path.parents))).stat().st_dev
 
 
-def _has(path: Path, saved: SavedFile) -> bool:
-    """A log may have grown since."""
-    with suppress(OSError):
-        size = path.lstat().st_size
-        fits = size == saved.size or (saved.is_stream and size > saved.size and not path.is_symlink())
-        return fits and (path.is_symlink() or sample_digest(path, saved.size) == saved.digest)
-    return False
+def _make_folder(path: Path, mode: int) -> None:
+    path.mkdir(stat.S_IMODE(mode) | 0o700, parents=True, exist_ok=True)
 
 
-def _is_text(path: Path) -> bool:
-    with suppress(OSError), path.open("rb") as file:
-        return b"\0" not in file.read(_SNIFFED_BYTES)
-    return False
+def _remove(*files: Path) -> None:
+    """An empty folder could pass for a checkpoint."""
+    for file in files:
+        file.unlink(missing_ok=True)
+        if is_checkpoint_name(file.parent.name):
+            with suppress(OSError):
+                file.parent.rmdir()
+
+
+def _link(text: str, path: Path) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.unlink(missing_ok=True)
+    path.symlink_to(text)
 
 
 def _copy(source: Path, target: Path, size: int | None = None, *, in_place: bool = False) -> None:
     """A file that is open must be written ``in_place``."""
     target.parent.mkdir(parents=True, exist_ok=True)
-    if not in_place:
-        target.unlink(missing_ok=True)
-    shutil.copy2(source, target, follow_symlinks=False)
+    if in_place and target.is_file():
+        shutil.copy2(source, target)
+    else:
+        copy_file(source, target)
     if size is not None and not target.is_symlink() and size < target.stat().st_size:
         os.truncate(target, size)

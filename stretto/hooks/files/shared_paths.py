@@ -475,11 +475,10 @@ def _is_replaceable(path: Path) -> bool:
 def _copy_start(source: Path, target: Path, size: int) -> None:
     """Replace ``target`` with a new file that has the first bytes of ``source``."""
     with temporary_beside(target) as new:
+        new.touch(0o600 if source.exists() else 0o666)
         if size:
             shutil.copyfile(source, new)
             os.truncate(new, min(size, new.stat().st_size))
-        else:
-            new.touch()
         keep_mode(source, new)
         os.replace(new, target)
 

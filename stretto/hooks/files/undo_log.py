@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import stat
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from glob import iglob
@@ -95,6 +96,7 @@ class UndoLog:
 
     def _place_in_archive(self, path: Path, folder: str = "") -> Path:
         base = self.config.root if path.is_relative_to(self.config.root) else "/"
+        make_archive(Path(self.config.archive).parent)
         return Path(self.config.archive, folder, path.relative_to(base))
 
     @property
@@ -115,6 +117,11 @@ class UndoLog:
     def remove(self) -> None:
         """Call it after :meth:`undo` or :meth:`archive_all`."""
         shutil.rmtree(self.config.folder, ignore_errors=True)
+
+
+def make_archive(folder: Path) -> None:
+    """Create a folder for files that may have been in a private one."""
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
 
 
 def resolve(name: Any, folder_descriptor: int = -1) -> Path:
@@ -144,10 +151,10 @@ def _identify(path: Path) -> tuple[int, int]:
     return found.st_dev, found.st_ino
 
 
-def list_open_files() -> set[Path]:
+def list_open_files(process: str = "[0-9]*") -> set[Path]:
     """Return the files that any process has open for writing. To replace one would lose what it writes next."""
     found = set()
-    for descriptor in iglob("/proc/[0-9]*/fd/*"):
+    for descriptor in iglob(f"/proc/{process}/fd/*"):
         with suppress(OSError):
             if os.lstat(descriptor).st_mode & 0o200:
                 found.add(Path(os.readlink(descriptor)))
@@ -163,7 +170,7 @@ def link_or_copy(source: Path, target: Path) -> None:
     except FileExistsError:
         return  # Another rank was quicker.
     except OSError:
-        _copy(source, target)
+        copy_file(source, target)
 
 
 def move_file(source: Path, target: Path) -> None:
@@ -172,13 +179,15 @@ def move_file(source: Path, target: Path) -> None:
         try:
             source.replace(target)
         except OSError:
-            _copy(source, target)
+            copy_file(source, target)
         source.unlink()  # (renaming does nothing to two links of one file)
 
 
-def _copy(source: Path, target: Path) -> None:
-    """Let the target appear whole or not at all."""
+def copy_file(source: Path, target: Path) -> None:
+    """Let the target appear whole or not at all, and with the permissions of the source."""
     with temporary_beside(target) as unfinished:
+        if not source.is_symlink():
+            unfinished.touch(0o600)
         shutil.copy2(source, unfinished, follow_symlinks=False)
         unfinished.replace(target)
 
@@ -189,7 +198,9 @@ def detach(path: Path, *, keeps_content: bool) -> None:
     if found.st_nlink == 1:
         return
     if keeps_content:
-        _copy(path, path)
+        copy_file(path, path)
     else:
         path.unlink()
-        path.touch(found.st_mode & 0o777)
+        path.touch(0o600)
+        with suppress(OSError):  # (some disks have no permissions)
+            path.chmod(stat.S_IMODE(found.st_mode))

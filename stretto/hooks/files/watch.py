@@ -8,11 +8,11 @@ import stat
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Literal
 from weakref import WeakKeyDictionary, WeakSet
 
 from ..intercept import points
@@ -20,11 +20,11 @@ from ..intercept.patch import Function, replace, replace_raw_write
 from ..shared.errors import UsageError
 from ..shared.features import Feature
 from ..shared.import_watch import when_imported
-from ..shared.logging import logger
 from ..shared.saved_files import MAX_SETTINGS_BYTES, checksum_of_source
 from .config import CACHES, SYSTEM_FOLDERS
-from .journal import RECENT, Journal, Written
-from .undo_log import ARCHIVE, detach, link_or_copy, resolve, walk_files
+from .journal import Journal, Written
+from .saved_versions import keep_for_saves
+from .undo_log import ARCHIVE, copy_file, detach, link_or_copy, resolve, walk_files
 
 _MAX_READS: Final = 500
 """A script that reads more small files before its first step reads samples."""
@@ -32,8 +32,11 @@ _TRACKERS: Final = {"wandb", "mlruns", ".git", ARCHIVE}
 _LOCKS_AND_DATABASES: Final = (".lock", ".db", ".sqlite", ".sqlite3", ".db-journal", ".db-wal", ".db-shm")
 _INSTALLED: Final = (os.path.dirname(os.__file__), str(Path(__file__).resolve().parents[2]))
 _EVENT_WRITERS: Final = ("tensorboard.summary.writer.event_file_writer", "tensorboardX.event_file_writer")
-_FLAGS: Final = ("is_of_training", "is_stream", "is_appended", "is_shared")
+_FLAGS: Final = ("is_of_training", "is_stream", "is_appended", "is_shared", "is_removed")
 _STANDARD_OUTPUTS: Final = (1, 2)
+
+_Change = Literal["replaces", "truncates", "updates"]
+"""Whether a path gets another file, or the same file gets a new content, or a part of that."""
 
 
 class FileWatch:
@@ -55,8 +58,7 @@ class FileWatch:
         self._reads = 0
         self._open_files = WeakKeyDictionary[Any, Path]()
         self._busy_threads: set[int] = set()
-        self._has_failed = False
-        self._flushed_at = 0.0
+        self._updated_at: dict[Path, int] = {}
         self._writers = WeakSet[Any]()
 
     def install(self) -> None:
@@ -65,8 +67,16 @@ class FileWatch:
         for name in _EVENT_WRITERS:
             when_imported(name, lambda module: replace(module.EventFileWriter, "add_event", self._add_event))
         os.register_at_fork(after_in_child=self._after_fork)
-        for _, path in self._list_redirections():
-            self._note(path, is_stream=True, is_new=not path.stat().st_size, is_shared=path.stat().st_size > 0)
+        for descriptor, path in self._list_redirections():
+            self._follow_redirection(sys.stdout if descriptor == 1 else sys.stderr, path)
+
+    def _follow_redirection(self, file: Any, path: Path) -> None:
+        """A file that has lines already may be a log of other jobs too."""
+        size = path.stat().st_size
+        self._note(path, is_stream=True, is_new=not size, is_appended=size > 0)
+        if size and self.counts(path):
+            self._note_end(path)
+            replace_raw_write(file, partial(self._append, path))
 
     def _after_fork(self) -> None:
         """A data worker reads samples, and writes caches."""
@@ -101,7 +111,7 @@ class FileWatch:
             case "os.mkdir", (name, _, folder) if not os.path.lexists(path := resolve(name, folder)):
                 self._note(path, is_folder=True)
             case "os.remove", (name, folder):
-                self._note(resolve(name, folder))
+                self._note(resolve(name, folder), is_removed=True)
             case "os.symlink" | "os.link", (_, name, *_, folder):
                 self._note(resolve(name, folder))
             case "os.rename", (source, target, source_folder, target_folder):
@@ -109,16 +119,46 @@ class FileWatch:
 
     # Writing
 
-    def before_write(self, name: object, *, appends: bool = False) -> None:
-        """Call it before a file is changed in place. Anything but a path is ignored."""
+    def before_write(self, name: object, *, appends: bool = False, updates: bool = False) -> None:
+        """Call it before a file is changed in place: by default, from its beginning. Anything but a path is ignored."""
         if isinstance(name, (str, bytes, os.PathLike)) and not os.fsdecode(name).startswith(SYSTEM_FOLDERS):
-            self._note(Path(os.path.realpath(os.fsdecode(name))), is_stream=appends, truncates=not appends)
+            change: _Change = "updates" if updates or appends else "truncates"
+            self._note(Path(os.path.realpath(os.fsdecode(name))), change, is_stream=appends)
+
+    @contextmanager
+    def following(self, paths: Mapping[Path, bool]) -> Iterator[None]:
+        """Note what another program does to these paths inside. Each has whether that appends to it."""
+        before = {path: _stamp(path) for path in paths if self.counts(path)}
+        for path in before:
+            self._before_program(path, appends=paths[path])
+        try:
+            yield
+        finally:
+            for path, stamp in before.items():
+                if (now := _stamp(path)) != stamp:
+                    self._note(path, None, is_new=stamp is None, is_removed=now is None, is_stream=paths[path])
+                if paths[path]:
+                    self._note_end(path)
+
+    def _before_program(self, path: Path, *, appends: bool) -> None:
+        with self.paused():
+            self.journal.refresh()
+            found = path.lstat() if os.path.isfile(path) else None
+            if appends:
+                is_shared = found is not None and self.journal.log_ends.read(path).has_foreign_lines(found.st_size)
+                self._note(path, is_stream=True, is_appended=True, is_shared=is_shared)
+            elif found is not None:
+                self._keep(path, found, "updates")
+
+    def _note_end(self, log: Path) -> None:
+        with self.paused(), suppress(OSError):
+            self.journal.log_ends.note_size(log, log.stat().st_size)
 
     def _before_rename(self, source: Path, target: Path) -> None:
         if os.path.isdir(source) and not os.path.islink(source) and self.counts(target):
             self._note(target, is_folder=True)
         for path in walk_files(source) if self.counts(target) or self.counts(source) else ():
-            self._note(path)
+            self._note(path, is_removed=True)
             self._note(target / path.relative_to(source))
 
     def counts(self, path: Path) -> bool:
@@ -131,24 +171,31 @@ class FileWatch:
         is_special = not is_inside and str(path).startswith(SYSTEM_FOLDERS)
         return not (is_private or is_special or path.name.endswith(_LOCKS_AND_DATABASES) or _is_installed(str(path)))
 
-    def _note(self, path: Path, *, truncates: bool = False, **known: bool) -> None:
+    def _note(self, path: Path, change: _Change | None = "replaces", **known: bool) -> None:
+        """``change`` is None if it has happened already.
+
+        Raises:
+            UsageError: the journal cannot be written, so that a restart would not know of the file.
+        """
         if not self.counts(path):
             return
         with self.paused():
             try:
-                self._note_and_keep(path, truncates, known)
+                self._note_and_keep(path, change, known)
             except OSError as e:
-                if not self._has_failed:
-                    logger.warning(f"after a restart, {path} may differ, since it cannot be noted ({e}). Make room")
-                self._has_failed = True
+                if not (known.get("is_removed") or path in self.journal.written):
+                    raise UsageError(
+                        f"the script writes {path}, and Stretto cannot note that in {self.journal.folder} ({e}). Make "
+                        "room on that disk, and repeat the command"
+                    ) from e
 
-    def _note_and_keep(self, path: Path, truncates: bool, known: dict[str, bool]) -> None:
+    def _note_and_keep(self, path: Path, change: _Change | None, known: dict[str, bool]) -> None:
         journal = self.journal
         journal.refresh()
         journal.note_write()
         if journal.is_rewound and (other := journal.find_other_run(path)) is not None:
             self._spare_other_run(other)
-        found = path.lstat() if os.path.lexists(path) else None
+        found = _find_status(path)
         if found is not None and not (stat.S_ISREG(found.st_mode) or stat.S_ISLNK(found.st_mode)):
             return
         # What a loader writes is a cache, whenever it does.
@@ -156,13 +203,13 @@ class FileWatch:
         vars(new).update(known)
         if found is not None and new.is_stream:
             new.base = found.st_size
-        elif found is not None and self._config.keeps_originals:
-            self._keep(path, found, truncates=truncates)
-        if not new.is_stream and path in journal.written and journal.written[path].is_stream:
-            journal.end_file_of(path).unlink(missing_ok=True)
+        elif found is not None and change is not None:
+            self._keep(path, found, change)
         old = journal.replayed.get(path)
         if old is None or any(vars(new)[key] > vars(old)[key] for key in _FLAGS):
             journal.add("written", path, new)
+        if not new.is_stream and path in journal.written and journal.written[path].is_appended:
+            journal.log_ends.note_size(path, -1)
 
     def _spare_other_run(self, path: Path) -> None:
         """End the script before it writes there."""
@@ -173,20 +220,30 @@ class FileWatch:
             "command, so that it picks a new name"
         )
 
-    def _keep(self, path: Path, found: os.stat_result, *, truncates: bool) -> None:
-        """Keep what the first start has found, and what a finished training has left."""
+    def _keep(self, path: Path, found: os.stat_result, change: _Change) -> None:
+        """Keep what the first start has found, what a finished training has left, and what a save describes."""
         journal = self.journal
+        stays = change == "updates"
+        is_kept = journal.is_rewound  # (the placeholders of a replay are links of one file)
+        with suppress(OSError):  # (a restart notices what is missing)
+            if path in journal.written and not journal.is_rewound:
+                is_kept = keep_for_saves(journal, path, found, stays=stays)
+            if (version := self._name_version(path, found)) and (found.st_size <= MAX_SETTINGS_BYTES or not stays):
+                is_kept = True
+                if not os.path.lexists(place := journal.folder / "kept" / version / path.relative_to("/")):
+                    place.parent.mkdir(parents=True, exist_ok=True)
+                    (copy_file if stays else link_or_copy)(path, place)
+            if is_kept and change == "truncates" and os.access(path, os.W_OK):
+                detach(path, keeps_content=False)
+
+    def _name_version(self, path: Path, found: os.stat_result) -> str:
+        """Return the folder for a version that must last as long as the run; empty for any other."""
+        journal = self.journal
+        if not self._config.keeps_originals:
+            return ""
         if path not in journal.written:
-            version = "first" if found.st_mtime < self._config.started else ""
-        elif found.st_mtime < journal.boundary and not journal.is_rewound:
-            version = repr(journal.boundary)
-        else:  # A script may read a small file, such as its history, before it writes that again.
-            is_wanted = found.st_size <= MAX_SETTINGS_BYTES and found.st_mtime < self._flushed_at
-            version = f"{RECENT}{self._flushed_at}" if is_wanted and not journal.is_rewound else ""
-        if version:
-            link_or_copy(path, journal.folder / "kept" / version / path.relative_to("/"))
-        if truncates and (version or journal.is_rewound) and os.access(path, os.W_OK):
-            detach(path, keeps_content=False)
+            return "first" if found.st_mtime < self._config.started else ""
+        return repr(journal.boundary) if found.st_mtime < journal.boundary and not journal.is_rewound else ""
 
     def end_training(self) -> None:
         """The files are now those that a finished training has left to the code after it."""
@@ -205,18 +262,35 @@ class FileWatch:
             if "a" in mode:
                 self._note(path, is_stream=True, is_appended=True)
                 replace_raw_write(file, partial(self._append, path))
+            elif "r" in mode:
+                replace_raw_write(file, partial(self._update, path))
         return file
 
     def _append(self, path: Path, write: Callable[[bytes], int], data: bytes) -> int:
-        """The jobs of a sweep may share a log. That is never hidden or cut, and gets no line of a replay."""
+        """See ``logs.py``. A shared log gets no line of a replay."""
+        new = data
         with suppress(Exception), self.paused():  # (Python may flush a file after it has cleared the modules)
+            journal = self.journal
             size = os.path.getsize(path)
-            if self.journal.has_foreign_lines(path, size):
+            end = journal.log_ends.read(path)
+            if end.has_foreign_lines(size):
                 self._note(path, is_stream=True, is_shared=True)
-            self.journal.refresh()
-            if self.journal.written[path].is_shared and self.journal.is_rewound:
+            journal.refresh()
+            is_shared = journal.written[path].is_shared
+            if is_shared and journal.is_rewound:
                 return len(data)
-            self.journal.note_end(path, size + len(data))
+            lacking = end.add(bytes(data))
+            new = lacking if is_shared else data
+            end.size = size + len(new)
+            journal.log_ends.write(path, end)
+        return len(data) - len(new) + write(new)
+
+    def _update(self, path: Path, write: Callable[[bytes], int], data: bytes) -> int:
+        """A file that is open for reading and writing may be data that only gets read."""
+        with suppress(Exception):  # (as above)
+            if self._updated_at.get(path) != self.step:
+                self._updated_at[path] = self.step
+                self._note(path, "updates")
         return write(data)
 
     def _add_event(self, proceed: Function, writer: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -244,7 +318,6 @@ class FileWatch:
                 file.flush()
                 if file in self._open_files and _is_log(file):
                     self._note(self._open_files[file], is_stream=True, is_of_training=True)
-        self._flushed_at = time.time()
 
     def go_to_ends(self) -> None:
         """Call it when the open logs have got other contents."""
@@ -272,7 +345,20 @@ class FileWatch:
 
 def _is_log(file: Any) -> bool:
     """Return whether an open file only grows, unlike an archive, whose writer goes back in it."""
-    return "+" not in file.mode and (isinstance(file, io.TextIOWrapper) or "tfevents" in file.name)
+    return "r" not in file.mode and (isinstance(file, io.TextIOWrapper) or "tfevents" in file.name)
+
+
+def _find_status(path: Path) -> os.stat_result | None:
+    with suppress(FileNotFoundError, NotADirectoryError):
+        return path.lstat()
+    return None
+
+
+def _stamp(path: Path) -> tuple[int, int, int] | None:
+    with suppress(OSError, ValueError):
+        found = path.lstat()
+        return found.st_ino, found.st_size, found.st_mtime_ns
+    return None
 
 
 def _is_installed(name: str) -> bool:

@@ -145,8 +145,8 @@ LOADER_ITER = Point(f"{_LOADER}.__iter__", f"{_STATEFUL}.__iter__", order=[Featu
 LOADER_LEN = Point(f"{_LOADER}.__len__", order=[Feature.DATA])
 OWN_LOADER_LEN = Point(order=[Feature.DATA])  # Of the script's subclasses.
 INDEX_SAMPLER = Point(f"{_LOADER}._index_sampler", order=[Feature.RESUME, Feature.DATA])
-GET_ITERATOR = Point(f"{_LOADER}._get_iterator", order=[Feature.DATA])
-ITERATOR_INIT = Point(f"{_ITERATOR}.__init__", order=[Feature.REPLAY, Feature.DATA])
+GET_ITERATOR = Point(f"{_LOADER}._get_iterator", order=[Feature.DATA, Feature.RESUME])
+ITERATOR_INIT = Point(f"{_ITERATOR}.__init__", order=[Feature.REPLAY, Feature.RESUME, Feature.DATA])
 NEXT_BATCH = Point(f"{_ITERATOR}.__next__", order=[Feature.FILLING, Feature.REPLAY, Feature.RESUME, Feature.DATA])
 NEXT_INDEX = Point(f"{_ITERATOR}._next_index", order=[Feature.REPLAY, Feature.RESUME])
 FETCH = Point(
@@ -182,6 +182,7 @@ LOAD = Point(
 )
 OPEN = Point("io:open", order=[Feature.JOURNAL, Feature.REPLAY, Feature.SHARED_PATHS])
 TERMINAL_WRITE = Point(order=[Feature.REPLAY, Feature.JOURNAL])  # Of sys.stdout and sys.stderr.
+PROGRAM = Point("os:system", "subprocess:run", "subprocess:call", order=[Feature.JOURNAL])
 EXIT = Point("sys:exit", order=[Feature.JOURNAL])
 EXISTS = Point(
     "os.path:exists", "os.path:isfile", "pathlib:Path.exists", "pathlib:Path.is_file", order=[Feature.SHARED_PATHS]

@@ -1,28 +1,27 @@
-"""A rank's part in the rule of ``files/rewind.py``. It also follows the files of which the save's version is gone."""
+"""A rank's part in the rule of ``files/rewind.py``."""
 
 from __future__ import annotations
 
 import atexit
+import math
 import os
 import re
-import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
 from ..files.processes import CommandProcess
-from ..files.rewind import Restored, SavedFile
+from ..files.programs import find_named_files
+from ..files.saved_versions import is_wrong
 from ..intercept import points
 from ..intercept.patch import Function, replace
 from ..shared import attachments
-from ..shared.checkpoints import is_checkpoint_name
-from ..shared.errors import UsageError
 from ..shared.features import Feature
 from ..shared.import_watch import when_imported
 from ..shared.logging import logger
 
-_ADVICE: Final = "Save such files in a folder, and name that with --output"
+_NO_FILES: Final = {"files": {}, "time": math.inf}
 
 
 class SavedFiles:
@@ -30,19 +29,14 @@ class SavedFiles:
 
     Args:
         is_inventing: tells whether the script would save the weights of another step.
-        on_wrong_read: gets the name of a file that the script reads, and that is not the run's.
     """
 
-    def __init__(
-        self, process: CommandProcess, is_inventing: Callable[[], bool], on_wrong_read: Callable[[str], None]
-    ) -> None:
+    def __init__(self, process: CommandProcess, is_inventing: Callable[[], bool], _: object = None) -> None:
         self._process = process
         self._watch = process.watch
         self._is_inventing = is_inventing
-        self._on_wrong_read = on_wrong_read
         self._placeholders: dict[str, Path] = {}
-        self._wrong: dict[Path, int] = {}
-        """The times of the files that are not the run's; 0 for a lost one."""
+        self._has_wrong_files = False
         self._pid = os.getpid()
         self._awaits_files = self._watch.journal.is_rewound
 
@@ -51,6 +45,7 @@ class SavedFiles:
         points.LOAD.set(Feature.RESUME, self._load)
         points.COMPILED_WRITE.set(Feature.JOURNAL, self._write)
         points.SCRIPTED_SAVE.set(Feature.JOURNAL, self._write)
+        points.PROGRAM.set(Feature.JOURNAL, self._run_program)
         when_imported(
             "cv2", lambda module: replace(module, "imwrite", self._write) if hasattr(module, "imwrite") else None
         )
@@ -62,9 +57,28 @@ class SavedFiles:
         return proceed(*args, **kwargs)
 
     def _open_hdf5(self, proceed: Function, file: Any, /, name: Any, *args: Any, **kwargs: Any) -> None:
-        if (args[0] if args else kwargs.get("mode")) == "w":
+        mode = args[0] if args else kwargs.get("mode", "r")
+        if mode != "w":
+            self._before_read(name)
+        if mode in ("w", "w-", "x"):
             self._watch.before_write(name)
+        elif mode in ("a", "r+") and isinstance(name, (str, os.PathLike)) and not self._is_data(name):
+            self._watch.before_write(name, updates=True)
         proceed(file, name, *args, **kwargs)
+
+    def _is_data(self, name: str | os.PathLike[str]) -> bool:
+        """Scripts open their datasets for writing out of habit."""
+        return os.path.exists(name) and Path(os.path.realpath(name)) not in self._watch.journal.written
+
+    def _run_program(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
+        command = args[0] if args else kwargs.get("args", kwargs.get("command"))
+        if self._watch.is_paused or not isinstance(command, (str, bytes, os.PathLike, list, tuple)):
+            return proceed(*args, **kwargs)
+        paths = find_named_files(command, kwargs.get("cwd"))
+        for path in paths:
+            self._before_read(path)
+        with self._watch.following(paths):
+            return proceed(*args, **kwargs)
 
     def describe(self) -> dict[str, Any]:
         self._watch.flush()
@@ -73,12 +87,9 @@ class SavedFiles:
 
     def attach(self) -> None:
         """Add the files to the next save."""
-        files = self.describe()
+        self._watch.flush()
         with self._watch.paused():
-            for path in filter(self._is_wrong, self._wrong):  # No file fits these, so the next job knows of them too.
-                files[self._watch.journal.name_of(path)] = vars(SavedFile(is_of_training=True, size=-1))
-            used = self._watch.journal.list_used()
-            self._process.attachments.write(attachments.FILES, {"files": files, "used": used, "time": time.time()})
+            self._process.attachments.write(attachments.FILES, self._process.files.describe_save())
 
     # The replay
 
@@ -100,26 +111,33 @@ class SavedFiles:
     def show(self, described: dict[str, Any]) -> None:
         """Give the script the files of a finished training."""
         with self._watch.paused():
-            self._follow(self._process.files.show(described))
+            self._process.files.show(described)
+        self._follow_wrong_files()
 
     def restore(self, is_first_rank: bool, wait_for_ranks: Callable[[], object]) -> None:
         """Give the script the files of the save. All ranks call it."""
         self._watch.flush()
         wait_for_ranks()
         if is_first_rank and self._watch.journal.is_rewound:
-            with self._watch.paused():
-                saved = self._process.attachments.read(attachments.FILES)
-                restored = self._process.files.restore(saved["files"] if saved else {})
-            self._follow(restored)
-            self._tell(restored)
-            atexit.register(self._on_exit)
+            self._restore()
         elif is_first_rank and self._awaits_files:
-            logger.warning("another job has put back the files of this run too early. The replay may have changed them")
-            self._on_wrong_read("")
+            self._process.train_again("another job has put back the files of this run during its replay")
         self._awaits_files = False
         wait_for_ranks()
         self._watch.go_to_ends()
         self._watch.flush()
+        self._follow_wrong_files()
+
+    def _restore(self) -> None:
+        with self._watch.paused():
+            moved, unfit = self._process.files.restore(self._process.attachments.read(attachments.FILES) or _NO_FILES)
+        if unfit:
+            self._process.train_again(f"the script has {_name(unfit)} open, which cannot be restored")
+        for former, path in moved.items():
+            if self._watch.journal.is_in_project(path) and "tfevents" not in path.name:
+                logger.info(f"{os.path.relpath(former)!r} is now {os.path.relpath(path)!r}, as the script has named it")
+                break
+        atexit.register(self._on_exit)
 
     def give_up_hidden(self) -> None:
         """Call it when a training begins anew."""
@@ -128,36 +146,20 @@ class SavedFiles:
             with self._watch.paused():
                 self._process.files.give_up_hidden()
 
-    def _tell(self, restored: Restored) -> None:
-        journal = self._watch.journal
-        for former, path in restored.moved.items():
-            if journal.is_in_project(path) and "tfevents" not in path.name:
-                logger.info(f"{os.path.relpath(former)!r} is now {os.path.relpath(path)!r}, as the script has named it")
-                break
-        if shared := [path for path, one in journal.written.items() if one.is_shared and one.is_appended]:
-            logger.info(f"other programs append to {_name(shared)} too, so the lines after the save may come twice")
-        if restored.rebuilt:
-            logger.warning(f"the replay has written {_name(restored.rebuilt)} again, but not exactly as it was")
-
     # Files that are not the run's
 
-    def _follow(self, restored: Restored) -> None:
-        self._wrong = {path: _find_time(path) for path in (*restored.lost, *restored.later)}
-        points.AUDIT.set(Feature.RESUME, self._on_event if self._wrong else None)
+    def _list_wrong(self) -> list[Path]:
+        with self._watch.paused():
+            return self._process.files.list_wrong()
 
-    def _is_wrong(self, path: Path) -> bool:
-        return self._wrong.get(path) == _find_time(path)
+    def _follow_wrong_files(self) -> None:
+        self._has_wrong_files = bool(self._list_wrong())
+        points.AUDIT.set(Feature.RESUME, self._on_event if self._has_wrong_files else None)
 
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event == "open" and arguments[2] & os.O_ACCMODE == os.O_RDONLY and not self._watch.is_paused:
+        """To append to a file, or to change a part of it, keeps its content too."""
+        if event == "open" and not arguments[2] & os.O_TRUNC:
             self._before_read(arguments[0])
-        elif event in ("os.remove", "shutil.rmtree", "os.rename") and not self._watch.journal.is_rewound:
-            top = Path(os.path.realpath(arguments[0]))
-            for path in [path for path in self._wrong if path.is_relative_to(top)]:
-                if not self._wrong.pop(path) and not path.exists():  # The script deletes an old checkpoint.
-                    with self._watch.paused():
-                        path.parent.mkdir(parents=True, exist_ok=True)
-                        path.touch()
 
     def _load(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
         """safetensors raises no audit event."""
@@ -165,32 +167,15 @@ class SavedFiles:
         return proceed(*args, **kwargs)
 
     def _before_read(self, name: object) -> None:
-        if not (self._wrong and isinstance(name, (str, os.PathLike))):
-            return
-        if not self._is_wrong(path := Path(os.path.realpath(name))):
-            return
-        if not path.exists():
-            raise UsageError(f"the script reads {_name([path])}, which was lost with an earlier machine. {_ADVICE}")
-        self._on_wrong_read(_name([path]))
+        is_watched = self._has_wrong_files and not self._watch.is_paused
+        if is_watched and isinstance(name, (str, bytes, os.PathLike)) and is_wrong(path := Path(os.fsdecode(name))):
+            self._process.train_again(f"the script uses {_name([path])}, which cannot be restored")
 
     def _on_exit(self) -> None:
-        wrong = list(filter(self._is_wrong, self._wrong)) if os.getpid() == self._pid else []
-        if lost := [path for path in wrong if not path.exists()]:
-            if all(any(map(is_checkpoint_name, path.parts)) for path in lost):  # (the script may have dropped them)
-                logger.info(f"the backup had no copy of the checkpoint {_name(lost)}")
-            else:
-                logger.warning(f"{_name(lost)} got lost with an earlier machine. {_ADVICE}")
-                self._on_wrong_read("")
-        if later := [path for path in wrong if path.exists()]:
-            logger.warning(
-                f"{_name(later)} is from a step after the last save, and the script has not written it again"
-            )
-
-
-def _find_time(path: Path) -> int:
-    with suppress(OSError):
-        return path.stat().st_mtime_ns
-    return 0
+        """A script that has failed starts again from its save."""
+        is_over = self._has_wrong_files and os.getpid() == self._pid and not self._process.has_failed
+        if is_over and (wrong := self._list_wrong()):
+            self._process.train_again(f"{_name(wrong)} cannot be restored, and the script has not written that again")
 
 
 def _name(paths: Collection[Path]) -> str:

@@ -23,7 +23,7 @@ PROCESS: Final = "process"
 """Begins the name of what a process with a finished training has left."""
 FINISHED: Final = "finished"
 """The list of those processes that the run has left behind."""
-_LENGTH_BYTES: Final = 8
+LENGTH_BYTES: Final = 8
 
 
 class Attachments:
@@ -40,7 +40,7 @@ class Attachments:
         text = json.dumps(value, separators=(",", ":")).encode()
         unfinished = self.folder / f".{name}-{os.getpid()}"
         with unfinished.open("wb") as file:
-            file.write(len(text).to_bytes(_LENGTH_BYTES, "big") + text)
+            file.write(len(text).to_bytes(LENGTH_BYTES, "big") + text)
             file.writelines(chunks)
         unfinished.replace(self.folder / name)
 
@@ -48,14 +48,14 @@ class Attachments:
         """Return the JSON; None if there is no such attachment."""
         try:
             with (self.folder / name).open("rb") as file:
-                return json.loads(file.read(int.from_bytes(file.read(_LENGTH_BYTES), "big")))
+                return json.loads(file.read(int.from_bytes(file.read(LENGTH_BYTES), "big")))
         except FileNotFoundError:
             return None
 
     def read_bytes(self, name: str) -> bytearray:
         """Return what follows the JSON."""
         with (self.folder / name).open("rb") as file:
-            file.seek(int.from_bytes(file.read(_LENGTH_BYTES), "big"), os.SEEK_CUR)
+            file.seek(int.from_bytes(file.read(LENGTH_BYTES), "big"), os.SEEK_CUR)
             content = bytearray(os.fstat(file.fileno()).st_size - file.tell())
             file.readinto(content)
         return content

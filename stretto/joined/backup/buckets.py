@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator
 from importlib.util import find_spec
 from typing import Final
 
-from stretto.checkpoint.filesystem import open_file_system
+from stretto.checkpoint.filesystem import LocalFolder, open_file_system
 from stretto.core.optional_packages import install_command
 from stretto.core.redaction import redact
 from stretto.errors import StrettoError, UsageError
@@ -56,8 +57,10 @@ def describe_needs(launch: Launch) -> str:
 
 
 def list_runs(url: str) -> list[str]:
-    """Return the names of the runs in a bucket, the newest first."""
-    return sorted(filter(_RUN_NAME.fullmatch, open_file_system(url).list_folder("")), reverse=True)
+    """Return the names of the runs in a bucket, the newest first. Those of a folder's other users do not count."""
+    system = open_file_system(url)
+    names = sorted(filter(_RUN_NAME.fullmatch, system.list_folder("")), reverse=True)
+    return [name for name in names if not isinstance(system, LocalFolder) or os.access(system.root / name, os.R_OK)]
 
 
 def read_backups(url: str) -> Iterator[Backup]:

@@ -46,6 +46,7 @@ class BackupKeeper:
         say: Callable[[Detail | str], None],
         now: Callable[[], float] = time.monotonic,
         estimate_save: Callable[[], float] | None = None,
+        least_pause: float = 0.0,
     ) -> None:
         self._estimate_save = estimate_save
         self._is_on_host = estimate_save is not None
@@ -54,7 +55,7 @@ class BackupKeeper:
         self._limit = limit
         self._say = say
         self._now = now
-        self.pacing = Pacing(limit, now)
+        self.pacing = Pacing(limit, now, least_pause)
         self._safe_at = now()
         """When the state of the newest backup was saved."""
         self._warned_at = -math.inf

@@ -23,7 +23,7 @@ def find_lost(backup: Backup, entries: Sequence[FolderEntry], host: int | None) 
     A later file replaces that of another host, unless a restarted script may have written it without knowing the past.
     """
     digests = {entry.digest for entry in entries}
-    missing = [entry for entry in backup.output if entry.size and entry.digest not in digests]
+    missing = [entry for entry in backup.in_output if entry.size and entry.digest not in digests]
     modified = {entry.path: entry.modified for entry in entries}
     has_restarted = any(map(_is_archived, entries))
 

@@ -26,14 +26,24 @@ _BUSY: Final = 0.1
 """Unless that risks too much, backups compete with the training for the leader's link for this part of the time."""
 
 
+def find_least_pause(url: str) -> float:
+    """Return the seconds that a bucket needs between two heartbeats, and between two backups.
+
+    In a repository of Hugging Face, each write and each deletion is a commit, and those have an hourly quota.
+    """
+    return 300.0 if url.startswith("hf://") and not url.startswith("hf://buckets/") else 0.0
+
+
 class Pacing:
     """It begins with the traffic of one hour in hand.
 
     Args:
         limit: in gigabytes an hour.
+        least_pause: see :func:`find_least_pause`.
     """
 
-    def __init__(self, limit: float, now: Callable[[], float]) -> None:
+    def __init__(self, limit: float, now: Callable[[], float], least_pause: float = 0.0) -> None:
+        self._least_pause = least_pause
         self._allowed_rate = limit * 1e9 / _HOUR
         self._now = now
         self._begun = now()
@@ -56,7 +66,7 @@ class Pacing:
     def pause(self, at_least: float = 0.0) -> None:
         """Call it after any attempt. One that has brought no backup is repeated soon."""
         usual = min(_MAX_RETRY_SECONDS, max(_MIN_SECONDS, _AT_RISK * (self._now() - self._begun)))
-        self._due_at = max(self._due_at, self._now() + max(usual, at_least))
+        self._due_at = max(self._due_at, self._now() + max(usual, at_least, self._least_pause))
 
     def on_copy(self, sent: int, seconds: float, *, size: int, age: float) -> None:
         """Call it when a backup has arrived.
@@ -86,5 +96,5 @@ class Pacing:
 
     def intervals(self, size: int) -> tuple[float, float]:
         """Return the least lasting and the greatest seconds between two backups of this size."""
-        least = max(_MIN_SECONDS, self.time_to_earn(size), self.time_to_copy(size))
+        least = max(_MIN_SECONDS, self._least_pause, self.time_to_earn(size), self.time_to_copy(size))
         return least, max(least, _TARGET_AGE - self.time_to_copy(size))

@@ -1,11 +1,12 @@
 """What a run of one machine notes in its bucket, so that a later job knows whether to continue it.
 
 RUN/label       a :class:`Label`; empty if it was withdrawn
-RUN/alive-WHO   the time, which a launcher or a machine process renews; empty once that has ended
+RUN/alive-WHO   the time, which a launcher or a machine process renews; 0 once that has ended
 """
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -23,19 +24,21 @@ from stretto.core.logging import logger
 from stretto.errors import DataError, StrettoError
 from stretto.hooks.settings import Options
 from stretto.joined.backup.buckets import list_runs
+from stretto.joined.backup.pacing import find_least_pause
 from stretto.joined.backup.store import hash_command, read_if_present
 from stretto.joined.launch import Launch
 from stretto.launch.hosts.run import Run
 from stretto.launch.hosts.run_folder import RunFolder
 
 SILENT_SECONDS: Final = 30.0
-"""A job counts as killed after so long without a heartbeat."""
+"""A job counts as killed after so long without a heartbeat, plus the pause that its bucket needs between two."""
 _BEAT_SECONDS: Final = 5.0
 _SKEW_SECONDS: Final = 900.0
 """Clocks differ, so only a heartbeat that seems older than this is not watched."""
 _ANSWER_SECONDS: Final = 60.0
 _END_SECONDS: Final = 5.0
 _SILENT_FAILURES: Final = 2
+_UNKNOWN: Final = math.inf
 _LABEL: Final = "label"
 _ALIVE: Final = "alive-"
 
@@ -90,7 +93,7 @@ def read_labels(url: str) -> Iterator[tuple[str, Label]]:
 
 def connect(url: str) -> FileSystem:
     """Return a client. Each new one looks up its credentials, and opens a connection."""
-    return in_time(lambda: open_file_system(url))
+    return in_time(lambda: open_file_system(url, is_private=True))
 
 
 def write_label(system: FileSystem, run: Run, launch: Launch, *, is_stopped: bool = False) -> None:
@@ -114,26 +117,34 @@ def write_heartbeat(system: FileSystem, run: str, who: str) -> None:
     _write(system, f"{run}/{_ALIVE}{who}", repr(time.time()).encode())
 
 
+def find_silence(url: str) -> float:
+    """Return the seconds after which a job with this bucket counts as killed."""
+    return SILENT_SECONDS + find_least_pause(url)
+
+
 def is_alive(url: str, run: str, on_wait: Callable[[], None]) -> bool:
     """Return whether a process of the run renews its heartbeat."""
     system = connect(f"{url}/{run}")
     if first := _read_heartbeats(system):
         on_wait()
     latest = first
-    deadline = time.monotonic() + SILENT_SECONDS
-    while latest and latest <= first and time.monotonic() < deadline:
-        time.sleep(_BEAT_SECONDS / 5)
+    deadline = time.monotonic() + find_silence(url)
+    while latest and latest - {_UNKNOWN} <= first and time.monotonic() < deadline:
+        time.sleep(max(_BEAT_SECONDS, find_least_pause(url) / 10) / 5)
         latest = _read_heartbeats(system)
-    return bool(latest - first)
+    return bool(latest - first - {_UNKNOWN})
 
 
 def _read_heartbeats(system: FileSystem) -> set[float]:
-    found = set()
-    for name in in_time(lambda: system.list_folder("")):
-        if name.startswith(_ALIVE):
-            with suppress(ValueError):
-                found.add(float(_read(system, name)))
-    return {wall for wall in found if wall > time.time() - _SKEW_SECONDS}
+    names = [name for name in in_time(lambda: system.list_folder("")) if name.startswith(_ALIVE)]
+    return {wall for name in names if (wall := _read_heartbeat(system, name)) > time.time() - _SKEW_SECONDS}
+
+
+def _read_heartbeat(system: FileSystem, name: str) -> float:
+    """Some stores show an empty file while it is written, or none."""
+    with suppress(ValueError):
+        return float(_read(system, name))
+    return _UNKNOWN
 
 
 def _read(system: FileSystem, path: str) -> bytes:
@@ -175,13 +186,13 @@ class Presence:
 
     def _run(self) -> None:
         self._beat()
-        while not self._closed.wait(_BEAT_SECONDS):
+        while not self._closed.wait(max(_BEAT_SECONDS, find_least_pause(self._launch.bucket))):
             if not self._place.read_note("exit"):  # (a successor should wait for a job that is ending)
                 self._beat()
         with suppress(StrettoError):  # (the launcher and the machine process may write it at the same time)
             self._write_label()
         with suppress(StrettoError):
-            _write(self._system, f"{self._place.name}/{_ALIVE}{self._who}", b"")
+            _write(self._system, f"{self._place.name}/{_ALIVE}{self._who}", b"0")
 
     def _beat(self) -> None:
         try:

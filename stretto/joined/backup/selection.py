@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -15,15 +15,19 @@ from stretto.hooks.shared.checkpoints import is_checkpoint_name, list_checkpoint
 class Selection:
     """The checkpoints that a resume needs. Names are relative to the output folder.
 
-    With ``takes_all``, all others count too, as far as they fit.
+    With ``rename``, all checkpoints count, as far as they fit. It names any folder, also outside the output.
 
     Attributes:
         outside: the folders of checkpoints that are not in the output folder.
+        left_out: those that do not fit.
         missed: see :meth:`is_missed`.
     """
 
-    def __init__(self, output: Path, history: TrainingHistory | None, *, takes_all: bool = False) -> None:
-        self._takes_all = takes_all
+    def __init__(
+        self, output: Path, history: TrainingHistory | None, rename: Callable[[Path], Path] | None = None
+    ) -> None:
+        self._takes_all = rename is not None
+        self.left_out: set[Path] = set()
         self.outside: list[Path] = []
         self._folders: set[Path] = set()
         self._chosen: set[Path] = set()
@@ -31,8 +35,9 @@ class Selection:
         """Those that were saved only to resume from, the newest one last."""
         self.missed: set[Path] = set()
         for index, folder in enumerate(Path(os.path.realpath(one)) for one in (history.folders if history else ())):
-            if history is not None and folder.is_relative_to(output):
-                self._choose(history, index, folder.relative_to(output), list_whole(folder))
+            if history is not None and (rename is not None or folder.is_relative_to(output)):
+                inner = folder.relative_to(output) if rename is None else rename(folder)
+                self._choose(history, index, inner, list_whole(folder))
             elif list_checkpoints(folder):
                 self.outside.append(folder)
 
@@ -56,12 +61,12 @@ class Selection:
             costs: the bytes to send for each checkpoint. None stands for all other files.
         """
         excess = sum(cost for path, cost in costs.items() if path is None or path in self._chosen) - budget
-        before = len(self._chosen)
         for path in self._periodic:
             if excess > 0 and costs.get(path):
                 self._chosen.remove(path)
+                self.left_out.add(path)
                 excess -= costs[path]
-        return len(self._chosen) < before
+        return bool(self.left_out)
 
     def find(self, name: bytes) -> Path | None:
         """Return the checkpoint to which an entry belongs."""
@@ -71,6 +76,9 @@ class Selection:
 
     def is_chosen(self, name: bytes) -> bool:
         return self.find(name) in self._chosen
+
+    def is_wanted(self, name: bytes) -> bool:
+        return self.find(name) is None or self.is_chosen(name)
 
     def is_missed(self, name: bytes) -> bool:
         """Return whether the saved state counts on a checkpoint that this host has deleted since, or has yet to get."""

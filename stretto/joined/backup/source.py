@@ -12,20 +12,23 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Final, Self
 
 from msgspec.structs import replace
 
-from stretto.hooks.files.journal import OUTPUT
-from stretto.hooks.files.rewind import find_replaced_version
+from stretto.hooks.files.journal import OUTPUT, Journal
+from stretto.hooks.files.saved_versions import FETCHED, SavedFile, place_of_name
 from stretto.hooks.shared import attachments
+from stretto.hooks.shared.saved_files import MAX_SETTINGS_BYTES
 from stretto.joined.backup.lost_files import find_lost
 from stretto.joined.backup.outgoing import Outgoing
 from stretto.joined.backup.selection import Selection
-from stretto.joined.backup.store import STATE_DIGEST, Backup, hash_command
-from stretto.joined.files.output_files import JOURNAL, Look, look_at, look_at_all, look_between_checkpoints, name_some
-from stretto.joined.files.output_folder import FolderEntry, describe_entry, digest_of, read_chunks
+from stretto.joined.backup.store import KEPT, STATE_DIGEST, Backup, hash_command
+from stretto.joined.files.output_files import Look, look_at_all, look_between_checkpoints, name_some
+from stretto.joined.files.output_folder import FolderEntry, describe_entry, digest_of, read_chunks, restrict_mode
+from stretto.joined.files.run_files import find_root, list_regular, locate_files, look_as_dropped, look_at_saved
 from stretto.joined.launch import Launch
 from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.resuming import is_at_end
@@ -173,12 +176,13 @@ class BackupSource:
             time.sleep(_POLL_SECONDS)
 
     def _take_new(self, number: int, budget: float) -> Backup:
-        """Large files may be later than the state, and logs may be longer."""
+        """Unless one machine trains alone, the files may be later than the state."""
         path = self._hold(self._state)
         status = path.stat()
         header = read_header(path)
-        files = (read_attachment(path, header, attachments.FILES) or {}).get("files", {})
-        output = self._take_output(header, budget - status.st_size, files)
+        files = list_regular((read_attachment(path, header, attachments.FILES) or {}).get("files", {}))
+        take = partial(self._take_files_of_save, files) if header.has_attachments else self._take_output
+        output = sorted(take(header, budget - status.st_size), key=lambda entry: entry.path)
         look = Look(b"the saved state", path, status.st_mode, status.st_size, status.st_mtime_ns)
         state = FolderEntry(look.name, look.size, look.modified, look.mode, STATE_DIGEST + read_checksum(path))
         self._looks[state.digest] = look
@@ -252,42 +256,64 @@ class BackupSource:
     def _hold(self, path: Path) -> Path:
         return Path(f"/proc/self/fd/{self._held.enter_context(path.open('rb')).fileno()}")
 
-    def _take_output(self, header: Header, budget: float, files: Mapping[str, Any]) -> list[FolderEntry]:
-        """``files``: what the script of a machine that trains alone had written at the save."""
+    def _take_output(self, header: Header, budget: float) -> list[FolderEntry]:
         if not self._launch.output:
-            if not header.has_attachments:  # (such a run knows whether there are any, and has said so)
-                self._gaps.append("it has none of the script's files or checkpoints, since the run has no --output")
+            self._gaps.append("it has none of the script's files or checkpoints, since the run has no --output")
             return []
-        folder = Path(os.path.realpath(os.path.expanduser(self._launch.output_of(header.machine or 0))))
+        folder = find_root(self._launch, header.machine or 0)
         settled = self._look_between_checkpoints(folder)
-        checkpoints = Selection(folder, header.history, takes_all=header.has_attachments)
+        checkpoints = Selection(folder, header.history)
         self._gaps += [f"it lacks the checkpoints in {one}, which is outside --output" for one in checkpoints.outside]
         stepped = StepNote(self._place).read_last() or 0.0
         found = list(look_at_all(folder, lambda _: True).values()) if settled is None else settled
-        found = list(_go_back_to_save(folder, found, files))
-        if _replaces_checkpoints(header):
-            self._fit(checkpoints, found, header, budget)
-        looks = [look for look in found if checkpoints.is_chosen(look.name) or not checkpoints.find(look.name)]
+        self._fit(checkpoints, found, header, budget)
+        looks = [look for look in found if checkpoints.is_wanted(look.name)]
         others = [look for look in looks if not checkpoints.find(look.name)]
-        # A save of one machine knows the files of its moment, and so recognizes one that is half written.
-        is_doubtful = settled is None and not header.has_attachments
-        unsure = {look.name for look in others if is_doubtful and look.modified >= stepped * 1e9}
+        unsure = {look.name for look in others if settled is None and look.modified >= stepped * 1e9}
         if unsure:
             self._gaps.append(f"it lacks the latest {name_some(unsure)}, which the script may not have written in full")
+        return self._complete(folder, [look for look in looks if look.name not in unsure], checkpoints, unsure)
+
+    def _take_files_of_save(self, files: Mapping[str, SavedFile], header: Header, budget: float) -> list[FolderEntry]:
+        """Return what the command had written at the save, wherever that is, and the rest of the output folder."""
+        journal = Journal(locate_files(self._launch, header.config.options.seed, header.machine or 0))
+        versions = self._held.enter_context(look_at_saved(journal, files)).values()
+        of_save = {(name := _name_in_backup(look.name)): dataclasses.replace(look, name=name) for look in versions}
+        names = {name: _name_of_version(name) for name in files}
+        folder = find_root(self._launch, header.machine or 0)
+        # A later version of a large file could pass for that of the save.
+        large = {names[name] for name, one in files.items() if one.size > MAX_SETTINGS_BYTES}
+        found = {look.name: look for look in self._look_at_output(folder) if look.name not in large} | of_save
+        checkpoints = Selection(
+            folder, header.history, lambda one: Path(os.fsdecode(_name_of_version(journal.name_of(one))))
+        )
+        self._fit(checkpoints, list(found.values()), header, budget)
+        looks = [look for name, look in found.items() if checkpoints.find(name) not in checkpoints.left_out]
+        for look in (look_as_dropped(name) for name in files if checkpoints.find(names[name]) in checkpoints.left_out):
+            looks.append(dataclasses.replace(look, name=_name_in_backup(look.name)))
+        looks = [look for look in looks if look.name in of_save or checkpoints.is_wanted(look.name)]
+        return self._complete(folder, looks, checkpoints, set())
+
+    def _look_at_output(self, folder: Path) -> list[Look]:
+        if not self._launch.output:
+            return []
+        return self._look_between_checkpoints(folder) or list(look_at_all(folder, lambda _: True).values())
+
+    def _complete(
+        self, folder: Path, looks: list[Look], checkpoints: Selection, unsure: set[bytes]
+    ) -> list[FolderEntry]:
+        """Return the entries of these files, and those of the previous backup that must stay."""
         kept = {name for name in self._known if name in unsure or checkpoints.is_missed(name)}
         self._lacking = {os.fsencode(path) for path in checkpoints.missed} - kept
-        entries = self._describe_all(folder, [look for look in looks if look.name not in unsure], checkpoints) + [
-            self._known[name] for name in kept
-        ]
-        if self._previous is not None:
-            entries += find_lost(self._previous, entries, self._host)
-        return sorted(entries, key=lambda entry: entry.path)
+        entries = self._describe_all(folder, looks, checkpoints)
+        entries += [self._known[name] for name in kept - {entry.path for entry in entries}]
+        return entries + (find_lost(self._previous, entries, self._host) if self._previous is not None else [])
 
     def _fit(self, checkpoints: Selection, looks: list[Look], header: Header, budget: float) -> None:
         costs = Counter[Path | None]()
         for look in (look for look in looks if not (look.is_small or self._find_unchanged(look))):
             costs[checkpoints.find(look.name)] += look.size
-        if checkpoints.fit(costs, budget):
+        if _replaces_checkpoints(header) and checkpoints.fit(costs, budget):
             loss = ", without the latest optimizer state" if header.optimizer is None else ""
             self._gaps.append(
                 "it leaves out periodic checkpoints, which are too large for the link or for --backup-limit, but "
@@ -336,21 +362,25 @@ class BackupSource:
         )
 
     def _describe(self, folder: Path, look: Look) -> FolderEntry:
+        top = None if look.name.startswith(KEPT) else folder
         if (entry := self._find_unchanged(look)) is None:
             if stat.S_ISREG(look.mode) and self._has_secret(look):
                 return FolderEntry(look.name, kind="skipped", reason="it contains a secret")
-            entry = describe_entry(folder, look)
+            entry = describe_entry(top, look)
         self._looks[entry.digest] = look
-        return entry
+        return replace(entry, mode=restrict_mode(top, look)) if entry.mode else entry
 
 
-def _go_back_to_save(folder: Path, looks: list[Look], files: Mapping[str, Any]) -> Iterator[Look]:
-    """A restarted script may read a small file, such as its history, and must not find that of a later step."""
-    journals = [*folder.parent.glob(f"{JOURNAL}*"), *Path.cwd().glob(f"{JOURNAL}*")] if files else []
-    for look in looks:
-        described = files.get(f"{OUTPUT}/{os.fsdecode(look.name)}")
-        copy = described and find_replaced_version(journals, look.path, described)
-        yield look_at(folder, copy, look.name) if copy else look
+def _name_of_version(name: str) -> bytes:
+    """Return the name in a backup for that in the journal."""
+    return _name_in_backup(os.fsencode(place_of_name(FETCHED, name)))
+
+
+def _name_in_backup(place: bytes) -> bytes:
+    """What belongs in the output folder keeps its name there. See :func:`look_at_saved`."""
+    path = Path(os.fsdecode(place))
+    output = Path(FETCHED, OUTPUT)
+    return os.fsencode(path.relative_to(output)) if path.is_relative_to(output) else KEPT + place
 
 
 def _replaces_checkpoints(header: Header) -> bool:

@@ -4,6 +4,7 @@
     NUMBER-RANDOM.json      a :class:`Backup`, which is written after its files
 
 Nothing is overwritten, and a backup counts only if all its files have their sizes. So a writer may die at any moment.
+The backup before the newest one stays too, in case that gets damaged.
 """
 
 from __future__ import annotations
@@ -35,11 +36,17 @@ from stretto.joined.saved.header import Worth
 
 STATE_DIGEST: Final = "state"
 """Begins the digests that only name a saved state or a piece of it. That has a checksum of its own."""
+KEPT: Final = b".stretto-kept/"
+"""Begins the paths of the files that are not in the output folder. Their places in a journal follow."""
 _FILES: Final = "files"
 _HELPERS: Final = 3
 _MANIFEST: Final = re.compile(r"\d+-[0-9a-f]+\.json")
 
 ReadFile: TypeAlias = Callable[[FolderEntry], Iterable[bytes]]
+
+
+class Damage(DataError):
+    """A file of a backup is not as it was written."""
 
 
 class Backup(Struct, frozen=True, kw_only=True):
@@ -51,7 +58,7 @@ class Backup(Struct, frozen=True, kw_only=True):
         is_complete, resumes: those of its saved state, and of its launch.
         begun, wall: when the first backup and this one were taken, in seconds since 1970.
         traffic: the bytes that were sent for all of them.
-        state, output: the saved run, and the entries of the output folder.
+        state, output: the saved run, and the entries of the output folder and of :data:`KEPT`.
         pieces: the digests and sizes of the pieces in which a large file is stored, by its digest.
         gaps: sentences about what it lacks.
         lacking: the checkpoints that its state counts on and that it lacks, relative to the output folder.
@@ -83,6 +90,10 @@ class Backup(Struct, frozen=True, kw_only=True):
     def worth(self) -> Worth:
         return self.is_complete, self.global_step
 
+    @property
+    def in_output(self) -> list[FolderEntry]:
+        return [entry for entry in self.output if not entry.path.startswith(KEPT)]
+
     def supersedes(self, former: Backup) -> bool:
         """Return whether the backup of an earlier run has nothing that this one needs."""
         return former.worth <= self.worth and not any(entry.path in self.lacking for entry in former.output)
@@ -111,7 +122,8 @@ class BackupStore:
     """Each failure is a ``StrettoError``."""
 
     def __init__(self, location: str | Path) -> None:
-        self._system = open_file_system(location)
+        self._system = open_file_system(location, is_private=True)
+        self._rejected: set[str] = set()
         self._names: dict[tuple[str, int], str] = {}
         self._found: Backup | None = None
 
@@ -131,19 +143,46 @@ class BackupStore:
 
     def find(self) -> Backup | None:
         """Return the newest whole backup."""
-        self._found = self._find_newest()[1]
+        self._found = next(self._list_whole(), ("", None))[1]
         return self._found
 
-    def _find_newest(self) -> tuple[str, Backup | None]:
-        """Also return the name of its manifest. A bucket that refuses deletions has hundreds, so few are read."""
+    def reject(self, backup: Backup) -> None:
+        """Pass over this damaged backup from now on, and over any other with the same saved run."""
+        self._rejected.add(backup.state.digest)
+
+    @property
+    def is_damaged(self) -> bool:
+        """Whether it has had a backup, and has no whole one."""
+        sizes = self._system.list_folder("")
+        return any(size for name, size in sizes.items() if _MANIFEST.fullmatch(name)) and not any(self._list_whole())
+
+    @property
+    def has_fallback(self) -> bool:
+        return len(self._find_needed()) > 1
+
+    def _list_whole(self) -> Iterator[tuple[str, Backup]]:
+        """Yield manifests with their backups, the newest first. A bucket that refuses deletions has hundreds."""
         while True:
             names = self._list_manifests()
             for _, alike in groupby(sorted(names, key=_number_of, reverse=True), _number_of):
                 read = [(name, self._read_manifest(name)) for name in sorted(alike)]
-                if whole := [(name, one) for name, one in read if one is not None and not self.find_missing(one)]:
-                    return max(whole, key=lambda found: found[1].global_step)
+                if whole := [(name, one) for name, one in read if one is not None and self._is_whole(one)]:
+                    yield max(whole, key=lambda found: found[1].global_step)
             if self._list_manifests() == names:  # (otherwise a writer has just replaced it)
-                return "", None
+                return
+
+    def _is_whole(self, backup: Backup) -> bool:
+        return backup.state.digest not in self._rejected and not self.find_missing(backup)
+
+    def _find_needed(self) -> dict[str, Backup]:
+        """Return the newest whole backup, and the newest one with another saved run, by their manifests."""
+        found: dict[str, Backup] = {}
+        for name, backup in self._list_whole():
+            if all(backup.state.digest != newer.state.digest for newer in found.values()):
+                found[name] = backup
+            if len(found) > 1:
+                break
+        return found
 
     def _list_manifests(self) -> set[str]:
         return set(filter(_MANIFEST.fullmatch, self._system.list_folder("")))
@@ -165,7 +204,7 @@ class BackupStore:
             raise DataError(f"the backup in {self} was deleted")
         for piece in self._found.split(entry):
             with self._system.open(f"{_FILES}/{self._names[piece.digest, piece.size]}") as file:
-                yield from _checked(piece, read_chunks(file, piece.size), f"is damaged in {self}")
+                yield from _checked(piece, read_chunks(file, piece.size), "has a wrong checksum")
 
     def add(self, backup: Backup, read: ReadFile, *, in_parallel: bool = False) -> None:
         """Only the files that the store lacks are read, ``in_parallel`` if the store allows that too."""
@@ -194,19 +233,29 @@ class BackupStore:
             raise DataError(f"files in {self} were deleted during the backup")
 
     def prune(self, coming: Backup | None = None) -> None:
-        """Delete what neither the newest whole backup nor the ``coming`` one needs. Only one writer may do that."""
+        """Delete what neither the last two backups nor the ``coming`` one needs. Only one writer may do that."""
         manifests = self._list_manifests()
-        kept, newest = self._find_newest()
-        remove_unneeded(self._system, sorted(manifests - {kept}))
-        needed = {(entry.digest, entry.size) for one in (newest, coming) if one for entry in one.files.values()}
+        kept = self._find_needed()
+        remove_unneeded(self._system, sorted(manifests - kept.keys()), are_files=True)
+        needed = {(entry.digest, entry.size) for one in (*kept.values(), coming) if one for entry in one.files.values()}
         listed = self._system.list_folder(_FILES).items()
         unneeded = [f"{_FILES}/{name}" for name, size in listed if (name.partition("-")[0], size) not in needed]
-        remove_unneeded(self._system, unneeded)
+        remove_unneeded(self._system, unneeded, are_files=True)
         with suppress(StoreFailure):  # (that needs a permission of its own)
             self._system.abort_uploads(lambda _: True)
 
     def clear(self) -> None:
         remove_unneeded(self._system, [*self._list_manifests(), _FILES])
+
+
+def describe_damage(stores: Iterable[BackupStore]) -> str:
+    """Return an error about those of a run's stores that have only damaged backups; empty if there are none."""
+    if not (damaged := " and ".join(str(store) for store in stores if store.is_damaged)):
+        return ""
+    return (
+        f"the backup in {damaged} is damaged, and there is no earlier one. Put a whole copy in its place, or delete "
+        "that folder and repeat the command, which then begins a new run"
+    )
 
 
 def _pop(entries: deque[FolderEntry]) -> FolderEntry | None:
@@ -218,8 +267,7 @@ def _pop(entries: deque[FolderEntry]) -> FolderEntry | None:
 def read_if_present(system: FileSystem, path: str) -> bytes:
     """Return the content of a file. A missing one is empty."""
     try:
-        with system.open(path) as file:
-            return file.read()
+        return system.read(path)
     except StoreFailure:
         raise
     except DataError:
@@ -243,5 +291,5 @@ def _checked(entry: FolderEntry, chunks: Iterable[bytes], flaw: str) -> Iterator
     except OSError as e:
         raise DataError(f"cannot read {os.fsdecode(entry.path)}: {e}") from e
     if digest is not None and digest.hexdigest() != entry.digest:
-        raise DataError(f"{os.fsdecode(entry.path)} {flaw}")
+        raise Damage(f"{os.fsdecode(entry.path)} {flaw}")
     yield held

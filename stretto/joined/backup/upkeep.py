@@ -21,7 +21,7 @@ _END_SECONDS: Final = 10.0
 """How long a finished run waits for its bucket. Clients of object stores may try for minutes."""
 
 
-def remove_unneeded(system: FileSystem, paths: Iterable[str]) -> None:
+def remove_unneeded(system: FileSystem, paths: Iterable[str], *, are_files: bool = False) -> None:
     """Remove files or folders. A refusal causes only a warning, since a store that keeps everything still has backups.
 
     Raises:
@@ -29,7 +29,7 @@ def remove_unneeded(system: FileSystem, paths: Iterable[str]) -> None:
     """
     for path in paths:
         try:
-            system.remove(path)
+            system.remove(path, is_file=are_files)
         except StoreFailure as e:
             if e.may_pass:
                 raise
@@ -71,7 +71,7 @@ class BucketUpkeep:
 
     def _finish(self) -> None:
         with suppress(StrettoError):  # (then a new run names this backup, which does no harm)
-            open_file_system(self._location).write(_FINISHED, [])
+            open_file_system(self._location, is_private=True).write(_FINISHED, [])
         self._abort_uploads()
 
     def _abort_uploads(self) -> None:

@@ -157,7 +157,14 @@ def look_at(folder: Path, path: Path, name: bytes) -> Look:
         os.scandir(path).close()  # (os.walk is silent about a folder that it cannot read)
     if not stat.S_ISREG(status.st_mode):
         return Look(name, path, status.st_mode)
-    return Look(name, path, status.st_mode, status.st_size, status.st_mtime_ns, _read_tail(path, status.st_size))
+    return look_at_beginning(path, name, status.st_size, status.st_mtime_ns)
+
+
+def look_at_beginning(path: Path, name: bytes, size: int, modified: int) -> Look:
+    """Return a file as it was when it had this size and this time. It may have grown since."""
+    status = path.stat()
+    modified = status.st_mtime_ns if status.st_size == size else modified
+    return Look(name, path, status.st_mode, size, modified, _read_tail(path, size))
 
 
 def _read_tail(path: Path, size: int) -> bytes:

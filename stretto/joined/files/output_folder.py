@@ -38,6 +38,7 @@ from stretto.joined.files.output_files import (
 )
 
 _INCOMING: Final = f"{OWN}incoming"
+_NO_MARK: Final = f"{OWN}no-mark"
 _GREETING: Final = b"stretto output "
 _FAILURE: Final = b"stretto failure "
 _CHUNK_BYTES: Final = 1 << 20
@@ -98,31 +99,44 @@ def send(
             greet(writer, mark)
             if _read_line(reader) != b"list":
                 return
-        looks = look_between_checkpoints(folder, wait_for_step, is_wanted)
-        for look in looks:
-            _write_line(writer, msgspec.json.encode(describe_entry(folder, look)))
-        _write_line(writer, b"")
-        for index in decode_json(_read_line(reader), list[int]):
-            with looks[index].open() as source:
-                send_bytes(source, looks[index].size, writer)
+        _offer(folder, look_between_checkpoints(folder, wait_for_step, is_wanted), reader, writer)
+
+
+def send_looks(looks: list[Look], stream: Stream) -> None:
+    """The same for regular files that are in no common folder."""
+    with telling_failure(stream):
+        greet(stream, os.fsencode(_NO_MARK))
+        _read_line(stream)
+        _offer(None, looks, stream, stream)
+
+
+def _offer(folder: Path | None, looks: list[Look], reader: Stream, writer: Stream) -> None:
+    for look in looks:
+        _write_line(writer, msgspec.json.encode(describe_entry(folder, look)))
+    _write_line(writer, b"")
+    for index in decode_json(_read_line(reader), list[int]):
+        with looks[index].open() as source:
+            send_bytes(source, looks[index].size, writer)
 
 
 @contextmanager
 def _mark(folder: Path) -> Iterator[bytes]:
     """Yield the name of a file by which the receiver notices that it has the same folder."""
     with ExitStack() as stack:
-        name = f"{OWN}no-mark"
+        name = _NO_MARK
         with suppress(OSError):  # (a full disk can still send)
             folder.mkdir(parents=True, exist_ok=True)
             name = stack.enter_context(tempfile.NamedTemporaryFile(dir=folder, prefix=OWN)).name
         yield os.fsencode(Path(name).name)
 
 
-def describe_entry(folder: Path, look: Look) -> FolderEntry:
+def describe_entry(folder: Path | None, look: Look) -> FolderEntry:
+    """Without a ``folder``, the name of the entry is not its path."""
+    mode = restrict_mode(folder, look)
     if look.error:
         return FolderEntry(look.name, kind="unreadable", reason=look.error)
     if stat.S_ISDIR(look.mode):
-        return FolderEntry(look.name, kind="folder")
+        return FolderEntry(look.name, mode=mode, kind="folder")
     if stat.S_ISLNK(look.mode):
         target = os.fsencode(os.path.relpath(os.path.realpath(look.path), folder))
         if _is_inner(target):
@@ -132,8 +146,18 @@ def describe_entry(folder: Path, look: Look) -> FolderEntry:
         return FolderEntry(look.name, kind="skipped", reason="not a regular file")
     with look.open() as source:
         digest = digest_of(source, look.size)
-    look.check(folder)
-    return FolderEntry(look.name, look.size, look.modified, look.mode, digest)
+    look.check(folder or Path())
+    return FolderEntry(look.name, look.size, look.modified, mode, digest)
+
+
+def restrict_mode(folder: Path | None, look: Look) -> int:
+    """Whoever cannot reach an entry gets no permission for its copy, whose folders may be more open."""
+    mode = look.mode
+    for parent in () if folder is None else (folder / one for one in Path(os.fsdecode(look.name)).parents):
+        with suppress(OSError):
+            allowed = parent.stat().st_mode
+            mode &= ~((0 if allowed & stat.S_IXGRP else stat.S_IRWXG) | (0 if allowed & stat.S_IXOTH else stat.S_IRWXO))
+    return mode
 
 
 # The receiver
@@ -185,6 +209,8 @@ def fill(
 ) -> Copy:
     """Add entries to a folder, as :func:`receive` does. ``request`` gets the indices of those that it will ``read``."""
     workplace = folder if declined is None else declined
+    is_private = entries and not any(entry.mode & 0o077 for entry in entries)
+    workplace.mkdir(0o700 if is_private or declined else 0o777, parents=True, exist_ok=True)
     incoming = _own_folder(workplace / _INCOMING)
     new = {i: entry for i, entry in enumerate(entries) if not entry.reason and not _is_in_place(folder, entry)}
     if declined is not None:
@@ -256,7 +282,7 @@ def _staged(incoming: Path, entry: FolderEntry) -> Path:
 def _own_folder(path: Path) -> Path:
     if path.is_symlink():
         raise OSError(f"{path} is a link")
-    path.mkdir(parents=True, exist_ok=True)
+    path.mkdir(0o700, parents=True, exist_ok=True)
     return path
 
 
@@ -281,7 +307,7 @@ def _put_in_place(folder: Path, entry: FolderEntry, incoming: Path, aside: Path)
     inner = _inner_path(entry)
     _make_way(folder, inner, aside)
     if entry.kind == "folder":
-        (folder / inner).mkdir()
+        (folder / inner).mkdir(stat.S_IMODE(entry.mode) | 0o700)
     elif entry.kind == "link":
         (folder / inner).symlink_to(_link_text(entry))
     else:

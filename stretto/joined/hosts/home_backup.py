@@ -19,7 +19,7 @@ from stretto.joined.files.output_files import megabytes
 from stretto.joined.launcher import launch_of, say
 from stretto.joined.result.calls import Hosts
 from stretto.joined.result.remote import AskWorth, SendBackup
-from stretto.joined.saved.header import Worth
+from stretto.joined.saved.header import NOTHING, Worth
 from stretto.launch.hosts.launcher import collect_signals
 from stretto.launch.hosts.run import Run
 from stretto.launch.hosts.run_folder import RunFolder, known_runs
@@ -151,7 +151,8 @@ class _BackupFetcher:
             self._check_room(backup)
             if self._keeper.write(self._store, backup, read, is_last=is_last, may_prune=lambda: True) and not is_last:
                 confirm()
-                self._remove_superseded(backup)
+                if self._store.has_fallback:
+                    self._remove_superseded(backup)
             return True
 
     def _remove_superseded(self, backup: Backup) -> None:
@@ -167,14 +168,21 @@ class _BackupFetcher:
 
 def send_backup(run: Run) -> None:
     """Before a resumed run starts, give one of its hosts the backup of this machine, unless they have a later state."""
-    if (backup := find_at_home(run.job.resumes)) is None:
+    folders = [RunFolder(name, None).backup for name in run.job.resumes]
+    if not any(folder.exists() for folder in folders):
         return
     hosts = Hosts(run, None)
     training = [index for index, host in enumerate(run.hosts) if host.agents]
-    if max(for_all(lambda index: hosts.ask(index, AskWorth(run.job.resumes), Worth), training)) < backup.worth:
-        say(f"sending the backup of step {backup.global_step:,} to {run.hosts[training[0]].name}")
-        store = BackupStore(RunFolder(backup.run, None).backup)
-        hosts.send_backup(training[0], store.find() or backup, store)
+    on_hosts = max(for_all(lambda index: hosts.ask(index, AskWorth(run.job.resumes), Worth), training))
+    if on_hosts != NOTHING and ((newest := find_at_home(run.job.resumes)) is None or newest.worth <= on_hosts):
+        return
+    from stretto.joined.backup.restoring import find_intact  # noqa: PLC0415  (it imports PyTorch)
+
+    if (found := find_intact(folders, is_needed=on_hosts == NOTHING)) is not None:
+        (store, backup), _ = found
+        if backup.worth > on_hosts:
+            say(f"sending the backup of step {backup.global_step:,} to {run.hosts[training[0]].name}")
+            hosts.send_backup(training[0], backup, store)
 
 
 def mention_old_backups(but: tuple[str, ...]) -> None:

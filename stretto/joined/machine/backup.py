@@ -10,7 +10,9 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, Final, NamedTuple
+from typing import IO, Final
+
+from msgspec.structs import replace
 
 from stretto.core.command_secrets import KNOWN_FORMS, find_secrets
 from stretto.core.logging import logger
@@ -20,16 +22,21 @@ from stretto.errors import DataError, StrettoError, UsageError
 from stretto.joined.backup.buckets import describe_needs
 from stretto.joined.backup.keeper import BackupKeeper, describe_backup
 from stretto.joined.backup.outgoing import Outgoing
+from stretto.joined.backup.pacing import find_least_pause
 from stretto.joined.backup.presence import Presence
+from stretto.joined.backup.restoring import FoundBackup
 from stretto.joined.backup.source import BackupSource, StepNote
-from stretto.joined.backup.store import Backup, BackupStore
+from stretto.joined.backup.store import Backup, BackupStore, Damage, describe_damage
 from stretto.joined.backup.upkeep import BucketUpkeep
-from stretto.joined.files import output_folder
 from stretto.joined.files.copy_progress import CopyProgress
 from stretto.joined.files.output_files import Look
 from stretto.joined.launch import Launch
 from stretto.joined.machine.host import ThisHost
+from stretto.joined.protocol.gathering import gather
+from stretto.joined.protocol.ports import Group
 from stretto.joined.result.places import folder_of
+from stretto.joined.saved.header import NOTHING
+from stretto.joined.saved.run import SavedRun
 from stretto.launch.hosts.programs import terminal_environment
 from stretto.launch.hosts.run_folder import RunFolder
 
@@ -58,33 +65,8 @@ class SecretFinder:
         return any(secret in text for secret in self._secrets) or any(form.search(text) for form in _KNOWN_FORMS)
 
 
-class FoundBackup(NamedTuple):
-    store: BackupStore
-    backup: Backup
-
-    def restore(self, state: Path, output: Path | None) -> None:
-        """Write the saved state to a file, and add the script's files to a folder."""
-        entries = self.backup.output
-        progress = CopyProgress("restoring the backup", logger.info)
-        progress.expect(sum(entry.size for entry in (self.backup.state, *entries)))
-        try:
-            with progress:
-                if output is not None:
-                    output_folder.fill(output, entries, lambda entry: progress.count(self.store.read(entry)))
-                output_folder.write_file(state, progress.count(self.store.read(self.backup.state)))
-        except OSError as e:
-            raise DataError(f"this machine cannot restore the backup ({e}); correct that, and resume again") from e
-        report(Detail(f"the backup is restored, with the work up to step {self.backup.global_step:,}"))
-        for gap in self.backup.gaps:
-            logger.warning(f"that backup is partial: {gap}")
-
-
 class MachineBackup:
-    """Works in threads, for which no step and no round waits.
-
-    Attributes:
-        identity: that of the bucket, after :meth:`find`. See :meth:`BackupStore.probe`.
-    """
+    """Works in threads, for which no step and no round waits."""
 
     def __init__(
         self, launch: Launch, host: ThisHost, place: RunFolder, estimate_save: Callable[[], float] = float
@@ -102,12 +84,18 @@ class MachineBackup:
         self._saves = False
         self._store: BackupStore | None = None
         self._safe_step = -1
-        self._has_named_files = False
         self._former: list[FoundBackup] = []
-        self.identity = ""
+        self._identity = ""
+        """That of the bucket. See :meth:`BackupStore.probe`."""
         self._environ = _load_credentials(launch)
         self._where = f"in {redact(launch.bucket)}"
-        self._keeper = BackupKeeper(self._where, launch.backup_limit, report, estimate_save=estimate_save)
+        self._keeper = BackupKeeper(
+            self._where,
+            launch.backup_limit,
+            report,
+            estimate_save=estimate_save,
+            least_pause=find_least_pause(launch.bucket),
+        )
         self._upkeep = BucketUpkeep(launch, place.name)
         self._presence = Presence(launch, place, place.path.name, logger.warning)
         self._threads = [threading.Thread(target=self._show_steps, name="stretto steps", daemon=True)]
@@ -132,15 +120,6 @@ class MachineBackup:
         self._keeper.is_superseded = True
         self._is_urgent.set()
 
-    def warn_of_files(self, names: Sequence[str]) -> None:
-        """The script has written these, and the run has no ``--output``."""
-        if names and not self._has_named_files and (self._launch.bucket or self._launch.has_backup_at_home):
-            self._has_named_files = True
-            logger.warning(
-                f"the backup lacks the files that the script writes, such as {min(names)!r}. To keep them, name their "
-                "folder with --output"
-            )
-
     def close(self, *, saves: bool) -> None:
         """Any thread may call it."""
         if self._place.has_saved_state or not saves:
@@ -161,23 +140,76 @@ class MachineBackup:
             self._upkeep.close(is_finished=not saves)
         self._presence.close()
 
-    def find(self, *, is_needed: bool) -> FoundBackup | None:
-        """Return the latest backup that this machine can read.
+    def restore_if_better(
+        self, group: Group, own: SavedRun | None, make_room: Callable[[Path], None]
+    ) -> SavedRun | None:
+        """If a backup is worth more than all saved states, one machine restores it, and the others forget theirs.
+
+        All machines call it together. ``make_room`` gets the output folder before that is filled.
+
+        Raises:
+            DataError: no machine has a saved state, and all backups are damaged.
+        """
+        saved = max(gather(group, own.header.worth if own else NOTHING, tuple[bool, int]).values())
+        stores = self._list_stores(is_needed=saved == NOTHING)
+        if len(set(gather(group, self._identity, str).values()) - {""}) > 1:
+            raise UsageError(
+                f"--backup {self._launch.bucket} is a folder on each machine's own disk, and would be lost with it; "
+                "mount a shared disk there, or name a bucket"
+            )
+        while True:
+            found = _find_best(stores)
+            offers = gather(group, found.backup.worth if found else NOTHING, tuple[bool, int])
+            source = max(sorted(offers), key=offers.__getitem__)
+            if offers[source] <= saved:
+                break
+            restored = self._restore(found, group.label, make_room) if found and source == group.label else None
+            if gather(group, restored is not None, bool).get(source):
+                return restored
+        damage = describe_damage(stores) if saved == NOTHING else ""
+        if damage := max(gather(group, damage, str).values()):
+            raise DataError(damage)
+        return own
+
+    def _restore(self, found: FoundBackup, label: int, make_room: Callable[[Path], None]) -> SavedRun | None:
+        """Return None if the backup is damaged."""
+        machine = label % self._launch.machines
+        make_room(output := folder_of(self._launch, machine))
+        progress = CopyProgress("restoring the backup", logger.info)
+        progress.expect(sum(entry.size for entry in (found.backup.state, *found.backup.output)))
+        try:
+            with progress:
+                self._place.backup.mkdir(exist_ok=True)
+                saved = found.read_state(self._place.backup / "restored.safetensors", progress)
+                kept = self._host.continuation.open_fetched(saved.header.config.options.seed, machine)
+                found.restore_files(output if self._launch.output else None, kept, progress)
+        except Damage as e:
+            found.warn_of(e)
+            found.store.reject(found.backup)
+            return None
+        except OSError as e:
+            raise DataError(f"this machine cannot restore the backup ({e}); correct that, and resume again") from e
+        report(Detail(f"the backup is restored, with the work up to step {found.backup.global_step:,}"))
+        for gap in found.backup.gaps:
+            logger.warning(f"that backup is partial: {gap}")
+        return SavedRun(replace(saved.header, machine=machine), saved.tensors)  # (its folders are another machine's)
+
+    def _list_stores(self, *, is_needed: bool) -> list[BackupStore]:
+        """Return the store of what a launcher has sent, and those in buckets that may have a backup, the newest first.
 
         Args:
             is_needed: false if a machine has a saved state. Then the run goes on while the bucket is down.
         """
         self._check_outside_output()
         stores = [BackupStore(self._place.backup)]
-        found = [FoundBackup(store, backup) for store in stores if (backup := store.find())]
         try:
-            found += self._search_buckets()
+            stores += self._search_buckets()
         except StrettoError as e:
             if is_needed:
                 raise UsageError(f"--backup: {e}. This machine needs {describe_needs(self._launch)}") from None
             text = f"the run continues from what its machines have saved, without a look at the backup: {e}"
             report(CommonWarning(text))
-        return max(found, key=lambda one: one.backup.worth, default=None)
+        return stores
 
     def _check_outside_output(self) -> None:
         url = self._launch.bucket
@@ -186,14 +218,14 @@ class MachineBackup:
             if folder.is_relative_to(folder_of(self._launch, 0).resolve()):
                 raise UsageError(f"--backup {url} is inside --output, and would copy itself; name another folder")
 
-    def _search_buckets(self) -> list[FoundBackup]:
+    def _search_buckets(self) -> list[BackupStore]:
         if self._launch.bucket:
-            self.identity = self._open_store().probe()
+            self._identity = self._open_store().probe()
         urls = {self._launch.bucket, *self._launch.former_buckets} - {""}
-        stores = (BackupStore.in_bucket(url, run) for run in (self._place.name, *self._launch.resumes) for url in urls)
+        stores = [BackupStore.in_bucket(url, run) for run in (self._place.name, *self._launch.resumes) for url in urls]
         found = [FoundBackup(store, backup) for store in stores if (backup := store.find())]
         self._former = [one for one in found if one.backup.run != self._place.name]
-        return found[:1]
+        return stores
 
     def _open_store(self) -> BackupStore:
         """A new client would look up its credentials and connect again."""
@@ -267,7 +299,8 @@ class MachineBackup:
                     return None  # A new start of the script has hidden its files.
                 if backup and keeper.write(store, backup, source.read, is_last=is_last, may_prune=self._may_prune):
                     source.release()
-                    self._remove_superseded(backup)
+                    if self._former and store.has_fallback:
+                        self._remove_superseded(backup)
                     if self._may_prune():
                         self._upkeep.after_backup()
             return store.find()
@@ -286,6 +319,13 @@ class MachineBackup:
     def _may_prune(self) -> bool:
         """The next leader may be writing already."""
         return self._leads and not self._closed.is_set()
+
+
+def _find_best(stores: Sequence[BackupStore]) -> FoundBackup | None:
+    """Of those in buckets, that of the newest run counts, even if this run has begun again."""
+    sent, *in_buckets = stores
+    firsts = (next((FoundBackup(x, one) for x in some if (one := x.find())), None) for some in ([sent], in_buckets))
+    return max(filter(None, firsts), key=lambda one: one.backup.worth, default=None)
 
 
 def _load_credentials(launch: Launch) -> dict[str, str]:

@@ -15,6 +15,7 @@ import msgspec
 
 from stretto.core.decoding import decode_json
 from stretto.core.logging import logger
+from stretto.hooks.files.undo_log import copy_file
 from stretto.hooks.messages.leader import OwnHistory, TrainingHistory
 from stretto.hooks.shared.checkpoints import is_checkpoint_name, is_whole, list_checkpoints
 from stretto.hooks.shared.saved_files import locate, sample_digest
@@ -161,7 +162,7 @@ def _copy_files(former: Path, root: Path, files: Mapping[str, str]) -> None:
         if not (root / name).exists() and _has_file(former, name, digest):
             with suppress(OSError):
                 (root / name).parent.mkdir(parents=True, exist_ok=True)
-                shutil.copy2(former / name, root / name)
+                copy_file(former / name, root / name)
 
 
 def take_from(former: Path, folder: Path, name: str) -> None:
@@ -186,7 +187,7 @@ def _link_or_copy(source: str | Path, target: str | Path) -> None:
     try:
         os.link(os.path.realpath(source), target)
     except OSError:
-        shutil.copy2(source, target)
+        copy_file(Path(os.path.realpath(source)), Path(target))
 
 
 def _is_inside(checkpoints: set[bytes], name: bytes) -> bool:

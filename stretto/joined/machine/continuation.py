@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 import mmap
 import os
@@ -9,10 +10,11 @@ import shutil
 import socket
 import time
 import zlib
+from collections import defaultdict, deque
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, Literal
 
 import torch
 
@@ -23,14 +25,15 @@ from stretto.hooks.files.config import ResumeConfig
 from stretto.hooks.files.journal import Journal, Written
 from stretto.hooks.files.processes import TRAIN_AGAIN
 from stretto.hooks.files.rewind import RunFiles
+from stretto.hooks.files.saved_versions import FETCHED, end_keeping
 from stretto.hooks.files.watch import FileWatch
 from stretto.hooks.messages.rounds import ATTACHMENT, StateTensor
 from stretto.hooks.shared import attachments
 from stretto.hooks.shared.attachments import Attachments
 from stretto.joined.files.output_files import JOURNAL, walk
+from stretto.joined.files.run_files import SENDING, find_fetched, locate_files
 from stretto.joined.launch import Launch
-from stretto.joined.machine.earlier_files import find_home, find_root
-from stretto.joined.saved.run import OptimizerState
+from stretto.joined.saved.run import OptimizerState, SavedRun
 from stretto.launch.locks import lock_file
 from stretto.launch.state_folder import state_folder
 
@@ -40,6 +43,19 @@ _REPLAY_SECONDS: Final = 6 * 3600.0
 _FOUND: Final = Written(is_new=False)
 _OF_COMMAND: Final = (attachments.FIRST_START, attachments.FINISHED, attachments.PROCESS)
 """The attachments that outlast a training."""
+_NO_FILES: Final[dict[str, Any]] = {"files": {}, "time": math.inf}
+
+Holder = Literal["memory", "saver", "disk", "spare"]
+"""Who has a save. The files of the last two saves of each can be restored."""
+
+
+def describe_files(state: OptimizerState | None) -> dict[str, Any]:
+    """Return what a save says about the files of its command."""
+    for entry, x in zip(state.entries, state.tensors, strict=True) if state else ():
+        if entry.name == ATTACHMENT + attachments.FILES:
+            described: dict[str, Any] = json.loads(bytes(as_bytes(x)[attachments.LENGTH_BYTES :]))
+            return described
+    return _NO_FILES
 
 
 class Continuation:
@@ -51,6 +67,9 @@ class Continuation:
         self._marks = folder / "marks"
         self._attachments = Attachments(folder / "attachments")
         self._journal: Journal | None = None
+        self._fetched: Path | None = None
+        self._held = defaultdict[Holder, deque[float]](lambda: deque(maxlen=2))
+        self._loaded_at = math.inf
         self._lock = ExitStack()
         self._must_rewind = False
         _make_empty(self._attachments.folder)
@@ -65,6 +84,8 @@ class Continuation:
                 x = torch.frombuffer(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY), dtype=torch.uint8)
             packed.entries.append(StateTensor(ATTACHMENT + name, "torch.uint8", len(x), 0, is_averaged=False))
             packed.tensors.append(x)
+        self.hold("memory", packed)
+        self._drop_versions()
         return packed
 
     def unpack(self, state: OptimizerState | None) -> None:
@@ -74,18 +95,13 @@ class Continuation:
             if entry.name.startswith(ATTACHMENT):
                 name = os.path.basename(entry.name.removeprefix(ATTACHMENT))
                 (self._attachments.folder / name).write_bytes(as_bytes(x))
+        self._loaded_at = self.hold("disk", state)
 
     @property
     def used_files(self) -> dict[str, str]:
         """The checksums of the modules and small files that the command has used."""
         used: dict[str, str] = (self._attachments.read(attachments.FILES) or {}).get("used", {})
         return used
-
-    @property
-    def written_files(self) -> list[str]:
-        """The names of the files that the command had written at its last save."""
-        files = (self._attachments.read(attachments.FILES) or {}).get("files", {})
-        return [name for name, one in files.items() if not one["is_folder"]]
 
     @property
     def has_save(self) -> bool:
@@ -105,6 +121,34 @@ class Continuation:
             self._attachments.write(attachments.FINISHED, [*earlier, finished])
         self._must_rewind = not finished
 
+    # The versions of the files
+
+    def hold(self, holder: Holder, state: OptimizerState | None) -> float:
+        """Keep the files of a save as they were, and return its time. Any thread may call it."""
+        saved_at: float = describe_files(state)["time"]
+        if saved_at not in self._held[holder]:
+            self._held[holder].append(saved_at)
+        return saved_at
+
+    def _drop_versions(self) -> None:
+        if self._journal is not None and not self._journal.is_rewound:
+            held = {saved_at for times in self._held.copy().values() for saved_at in times.copy()}
+            end_keeping(self._journal, but=held)
+            if self._loaded_at not in held:
+                shutil.rmtree(find_fetched(self._journal.config) / "kept" / FETCHED, ignore_errors=True)
+
+    def open_fetched(self, seed: int, machine: int) -> Path:
+        """Return the folder for the files of a save that comes from elsewhere. Any thread may call it."""
+        config = locate_files(self._launch, seed, machine)
+        self._fetched = folder = find_fetched(config)
+        folder.mkdir(mode=0o700, exist_ok=True)
+        for mark in (self._name_owner(config), _SAVED):
+            (folder / mark).touch()
+        return folder / "kept"
+
+    def _name_owner(self, config: ResumeConfig) -> str:
+        return f"owner-{zlib.crc32(ascii((self._launch.command, self._launch.task, config.output)).encode())}"
+
     # The starts of the command
 
     def prepare(self, machine: int, seed: int, *, is_alone: bool) -> ResumeConfig:
@@ -113,17 +157,13 @@ class Continuation:
         Raises:
             DataError: they cannot be.
         """
-        root = find_root(self._launch, machine)
         _make_empty(self._marks)
-        config = ResumeConfig(
-            journal=str(find_home(self._launch, root) / f"{JOURNAL}{seed}-{machine}"),
+        config = replace(
+            locate_files(self._launch, seed, machine),
             attachments=str(self._attachments.folder),
             marks=str(self._marks),
-            output=str(root) if self._launch.output else "",
-            project=os.getcwd(),
             private=os.path.realpath(state_folder()),
             stdout=os.fstat(1).st_ino,
-            seed=seed,
             started=time.time(),
             keeps_originals=self._launch.gpus is None or self._launch.machines == 1,
             is_only_machine=self._launch.machines == 1,
@@ -147,7 +187,7 @@ class Continuation:
         But if that was interrupted before its first save, this start repeats its start, and must not find its files.
         """
         self._lock.close()
-        owner = f"owner-{zlib.crc32(ascii((self._launch.command, self._launch.task, config.output)).encode())}"
+        owner = self._name_owner(config)
         own = Path(config.journal)
         for folder in own.parent.glob(f"{JOURNAL}*"):
             if folder.name.startswith(f"{JOURNAL}{config.seed}-"):
@@ -169,6 +209,9 @@ class Continuation:
         (own / _HOST).write_text(socket.gethostname(), encoding="utf-8")
         self._lock.enter_context(lock_file(own / "lock"))
         self._journal = Journal(config)
+        self._fetched = find_fetched(config)
+        for links in own.glob(f"{SENDING}*"):
+            shutil.rmtree(links, ignore_errors=True)
         if self.has_save:
             self.note_save()
         _files_of(self._journal).put_back()
@@ -185,7 +228,7 @@ class Continuation:
         if self.has_save or self._must_rewind or self.has_earlier_trainings:
             counts = FileWatch(journal).counts
             added = {present[name] for name in present.keys() - set(first["output"]) if counts(present[name])}
-            saved = self._attachments.read(attachments.FILES) or {"files": {}, "time": math.inf}
+            saved = self._attachments.read(attachments.FILES) or _NO_FILES
             for path, copy in _files_of(journal).hide(saved["files"], saved["time"], added).items():
                 logger.warning(
                     f"another program has changed {os.path.relpath(path)!r}. The run continues with its own version, "
@@ -193,8 +236,10 @@ class Continuation:
                 )
         self._must_rewind = False
 
-    def note_save(self) -> None:
-        """Any thread may call it."""
+    def note_save(self, saved: SavedRun | None = None) -> None:
+        """Call it after an attempt to save, with the run if that has worked. Any thread may call it."""
+        if saved is not None:
+            self.hold("disk", saved.optimizer_state())
         if (journal := self._journal) is not None:
             with suppress(OSError):
                 (journal.folder / _SAVED).touch()
@@ -225,6 +270,8 @@ class Continuation:
             with suppress(OSError):
                 _files_of(self._journal).close()
             self._journal = None
+        if self._fetched is not None:
+            shutil.rmtree(self._fetched, ignore_errors=True)
 
     def close(self) -> None:
         self._lock.close()

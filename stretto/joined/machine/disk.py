@@ -23,9 +23,10 @@ from stretto.hooks.messages.rounds import HOLD_SECONDS
 from stretto.hooks.shared.checkpoints import list_whole, step_of
 from stretto.joined.launch import Launch
 from stretto.joined.machine.adapter import AgentCollectives
-from stretto.joined.machine.backup import FoundBackup, MachineBackup
+from stretto.joined.machine.backup import MachineBackup
 from stretto.joined.machine.disk_tensors import DiskTensors
 from stretto.joined.machine.earlier_files import return_archive
+from stretto.joined.machine.file_copies import FileCopies
 from stretto.joined.machine.host import ThisHost
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.model import Model
@@ -99,6 +100,7 @@ class ThisDisk(Disk):
         """Held while that copy may change."""
         self._trainer: int | None = None
         self._copies: SpareCopies | None = None
+        self._file_copies: FileCopies | None = None
         self._lacks_loop_tensors = False
         """Whether the last copy is from before its script knew that it trains alone, and so has offered less."""
         self._is_finished = False
@@ -120,7 +122,7 @@ class ThisDisk(Disk):
         self._file = self._folder.saved_state if self._folder else None
         if launch.saved_in and self._folder is None:
             self._file = Path(launch.saved_in, f"{group.label}.safetensors")
-        self._saver = Saver(self._file, self._snapshot_if_better, self._estimate_copy) if self._file else None
+        self._saver = Saver(self._file, self._snapshot_for_saver, self._estimate_copy) if self._file else None
         if self._saver is not None:
             self._saver.after_write = host.continuation.note_save
             self._saver.on_overdue = self._ask_for_copy
@@ -137,6 +139,8 @@ class ThisDisk(Disk):
         self._kept.close()
         if self._copies is not None:
             self._copies.close()
+        if self._file_copies is not None:
+            self._file_copies.close()
         saves = not (self._kept_as or self._is_finished)
         if self._saver is not None:
             self._saver.close(saves=saves)
@@ -242,6 +246,7 @@ class ThisDisk(Disk):
         self._trainer = state.use.trainer
         if self._trainer is not None and self._copies is None and len(self._group.labels) > 1:
             self._copies = SpareCopies(self._group.label, self._on_disk, self._freeze, self._on_copy)
+            self._open_file_copies()
         self._is_training = state.round > 0 and not state.of(self._machine).is_behind
         is_shared = state.round > 0 and state.use.exchanges and sync_mode_of(self._model.config, state).is_synchronous
         self._can_ask_for_round = self._trainer == self._machine or is_shared
@@ -292,6 +297,11 @@ class ThisDisk(Disk):
         reads = [piece for piece in self.record.after(-1) if piece.global_step <= state.global_step]
         optimizer = self._kept.optimizer_at(state.global_step)
         return SavedRun(replace(header, reads=reads), saved.tensors).with_optimizer_state(optimizer)
+
+    def _snapshot_for_saver(self, state: RunState) -> SavedRun | None:
+        if (saved := self._snapshot_if_better(state)) is not None:
+            self._host.continuation.hold("saver", saved.optimizer_state())
+        return saved
 
     def _snapshot_if_better(self, state: RunState) -> SavedRun | None:
         """A slightly older state that is complete is worth more, unless it does not know that a training has ended."""
@@ -357,8 +367,6 @@ class ThisDisk(Disk):
     def _note_used_files(self) -> None:
         if self._folder is not None:
             self._folder.used_files = self._host.continuation.used_files
-        if self._backup is not None and not self._launch.output:
-            self._backup.warn_of_files(self._host.continuation.written_files)
 
     def forget_training(self, finished_process: str) -> None:
         with self._changing:
@@ -398,9 +406,10 @@ class ThisDisk(Disk):
         self._found = fetch_saved(self._group, own, self._on_disk)
         if self._found is None:
             if any(gather(self._group, bool(paths), bool).values()):
+                remedy = f"delete {' and '.join(map(str, paths))}" if paths else "delete the damaged files"
                 raise DataError(
-                    "no machine can read its saved state of this run. If an absent machine has one, start all machines "
-                    "with --resume. To start anew, or from the script's own checkpoint, repeat the command without it"
+                    "no machine can read its saved state of this run, and there is no backup. If an absent machine has "
+                    f"one, start it too. To start anew, {remedy}, and repeat the command without --resume"
                 )
             if self._launch.resumes:
                 raise UsageError(
@@ -422,6 +431,7 @@ class ThisDisk(Disk):
         source = self._find_newest_files(own)
         if source.label != self._group.label and (own is None or not division.has_shards):
             self._resume_source = source
+            self._fetch_files_of(self._found)
         for one in filter(None, (self._found, own)):  # (its own comes last, since this disk has those files)
             if one.header.state.round == header.state.round:
                 self._kept.keep_past(one.header.history, header.state.round)
@@ -445,11 +455,28 @@ class ThisDisk(Disk):
         if self._found is None:
             return None
         self._unpack(self._found)
+        self._fetch_files_of(self._found)
         return self._describe(self._found.header)
 
     def _unpack(self, saved: SavedRun) -> None:
         self._host.continuation.unpack(saved.optimizer_state())
         self._note_used_files()
+        if saved.header.has_attachments and len(self._group.labels) > 1:
+            self._open_file_copies()
+
+    def _open_file_copies(self) -> FileCopies:
+        self._file_copies = self._file_copies or FileCopies(
+            self._launch, self._group.label, self._host.continuation, lambda: self._machine or 0
+        )
+        return self._file_copies
+
+    def _fetch_files_of(self, saved: SavedRun) -> None:
+        if self._resume_source is None or not saved.header.has_attachments:
+            return
+        try:
+            self._open_file_copies().fetch(saved, self._resume_source.label)
+        except OSError as e:
+            logger.warning(f"the script's files have not come ({e}). If it needs them, the training begins again")
 
     def _find_files_of_copy(self, own: SavedRun | None) -> Status | None:
         """Return the machine with the best copy, whose files belong to it; None if this one's is as good."""
@@ -471,6 +498,7 @@ class ThisDisk(Disk):
             own = None if self._state_of_weights.global_step == known_step else self._find_own_copy()
             if own is None or own.header.optimizer is None:
                 return None
+            self._host.continuation.hold("spare", own.optimizer_state())
             count = len(own.tensors) - len(own.header.optimizer)
             copies = self._on_disk.empty_like(own.tensors[:count])
             for copy, x in zip(copies, own.tensors, strict=False):
@@ -479,6 +507,7 @@ class ThisDisk(Disk):
 
     def _on_copy(self, saved: SavedRun, source: int) -> None:
         self._result.mirror(self._machine or 0, source)  # (first, so that the files are never older than the copy)
+        self._open_file_copies().fetch(saved, source)
         if self._saver is not None:
             history = saved.header.history and dataclasses.replace(saved.header.history, folders=())
             self._saver.save_copy(
@@ -486,32 +515,7 @@ class ThisDisk(Disk):
             )
 
     def _restore_if_better(self, own: SavedRun | None) -> SavedRun | None:
-        """If a backup is worth more than all saved states, one machine restores it, and the others forget theirs."""
-        if self._backup is None or self._folder is None:
-            return own
-        saved = max(gather(self._group, own.header.worth if own else NOTHING, tuple[bool, int]).values())
-        found = self._backup.find(is_needed=saved == NOTHING)
-        if len(set(gather(self._group, self._backup.identity, str).values()) - {""}) > 1:
-            raise UsageError(
-                f"--backup {self._launch.bucket} is a folder on each machine's own disk, and would be lost with it; "
-                "mount a shared disk there, or name a bucket"
-            )
-        offers = gather(self._group, found.backup.worth if found else NOTHING, tuple[bool, int])
-        source = max(sorted(offers), key=offers.__getitem__)
-        if offers[source] > saved:
-            own = self._restore(found, self._folder) if found and source == self._group.label else None
-        return own
-
-    def _restore(self, found: FoundBackup, place: RunFolder) -> SavedRun:
-        machine = self._group.label % self._launch.machines
-        output = folder_of(self._launch, machine)
-        self._result.take_back(output)
-        path = place.backup / "restored.safetensors"  # (its header names the folders of another machine)
-        path.parent.mkdir(exist_ok=True)
-        found.restore(path, output if self._launch.output else None)
-        saved = read_run(path)
-        path.unlink()
-        return SavedRun(replace(saved.header, machine=machine), saved.tensors)
+        return own if self._backup is None else self._backup.restore_if_better(self._group, own, self._result.take_back)
 
     def _find_newest_files(self, own: SavedRun | None) -> Status:
         """The scripts must all load the same checkpoint."""
@@ -558,7 +562,7 @@ class ThisDisk(Disk):
                 self._saver.former = path
                 return saved
             except DataError as e:
-                logger.warning(f"{e}. The run takes the state of another machine, if one has any")
+                logger.warning(f"{e}. The run takes another machine's state or a backup, if there is one")
         return None
 
     # The result

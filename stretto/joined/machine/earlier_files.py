@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import tempfile
 import time
 import zlib
 from collections.abc import Iterable
@@ -15,21 +14,11 @@ from stretto.errors import DataError
 from stretto.hooks.files.config import SharingConfig, UndoConfig
 from stretto.hooks.files.first_start import log_of_first_start
 from stretto.hooks.files.notes import Notes
-from stretto.hooks.files.undo_log import ARCHIVE, UndoLog, move_file, remove_empty_folders, walk_files
+from stretto.hooks.files.undo_log import ARCHIVE, UndoLog, make_archive, move_file, remove_empty_folders, walk_files
 from stretto.joined.files.output_files import OWN, archive_beside
+from stretto.joined.files.run_files import find_home, find_root
 from stretto.joined.launch import SHARED_PATHS_VARIABLE, Launch
 from stretto.joined.machine.command import names_machine
-from stretto.joined.result.places import folder_of
-
-
-def find_root(launch: Launch, machine: int) -> Path:
-    return folder_of(launch, machine).resolve() if launch.output else Path.cwd()
-
-
-def find_home(launch: Launch, root: Path) -> Path:
-    """Return a folder outside the output, which the script may delete, but on its disk, where a link saves a copy."""
-    folders = [root.parent, Path.cwd()] if launch.output else [root]
-    return next((folder for folder in folders if os.access(folder, os.W_OK)), Path(tempfile.gettempdir()))
 
 
 def open_undo_log(
@@ -64,7 +53,7 @@ def open_undo_log(
     )
     log = UndoLog(config)
     try:
-        _move_files(root / ARCHIVE, archive)
+        _move_archive(root / ARCHIVE, archive)
         if log.archive_all():
             logger.warning(
                 f"an interrupted start of this command has replaced files. The originals are kept in {root / ARCHIVE}"
@@ -143,12 +132,13 @@ def remove_unused_folders(paths: Iterable[Path]) -> None:
 
 def return_archive(log: UndoLog) -> None:
     """Move the archive into the output folder, once no script runs there."""
-    _move_files(Path(log.config.archive).parent, Path(log.config.root, ARCHIVE))
+    _move_archive(Path(log.config.archive).parent, Path(log.config.root, ARCHIVE))
 
 
-def _move_files(source: Path, target: Path) -> None:
+def _move_archive(source: Path, target: Path) -> None:
     if source != target:
         for path in list(walk_files(source)):
+            make_archive(target)
             move_file(path, target / path.relative_to(source))
         remove_empty_folders(source)
 

@@ -85,6 +85,10 @@ class FileService:
                 stream.flush()
                 return output_folder.receive(folder, stream, stream, progress, make_room, may_replace, declined)
 
+        return self.call_until_done(source, talk)
+
+    def call_until_done(self, source: Callable[[], int], talk: Callable[[Stream], T]) -> T:
+        """The same as :meth:`call`, with several attempts."""
         causes = []
         for attempt in range(_ATTEMPTS):
             time.sleep(attempt / 2)

@@ -18,7 +18,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
-from stretto.checkpoint import checksum
+from stretto.checkpoint.state_tree import checksum
 from stretto.core.logging import logger
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.saved.run import SavedRun, write_run
@@ -66,7 +66,7 @@ class Saver:
     Attributes:
         former: a file that is removed once this one is written.
         seconds: what the last save has taken, with the copy of the weights.
-        after_write: is called after each attempt.
+        after_write: is called after each attempt, with the run if that is saved.
         on_overdue: is called again and again while a save is due, and no round has brought a state for it.
     """
 
@@ -78,7 +78,7 @@ class Saver:
         self._snapshot = snapshot
         self._estimate_copy = estimate_copy
         self.former: Path | None = None
-        self.after_write: Callable[[], None] = lambda: None
+        self.after_write: Callable[[SavedRun | None], None] = lambda _: None
         self.on_overdue: Callable[[], None] = lambda: None
         self._weights = threading.Lock()
         self._file = threading.Lock()
@@ -213,4 +213,4 @@ class Saver:
                     f"again; make room for {sum(x.nbytes for x in saved.tensors) / 1e6:,.1f} MB"
                 )
             self._has_failed = True
-        self.after_write()
+        self.after_write(None if self._has_failed else saved)

@@ -13,6 +13,7 @@ import psutil
 from msgspec import Struct
 
 from stretto.errors import UsageError
+from stretto.hooks.files.undo_log import make_archive
 from stretto.joined.files.output_files import (
     REPLACED,
     Listing,
@@ -167,6 +168,7 @@ def _set_aside(folder: Path, names: Iterable[bytes], run: str) -> Path:
     mounts = {mount.mountpoint for mount in psutil.disk_partitions(all=True)}
     is_beside = str(real) not in mounts and not os.path.ismount(real) and os.access(real.parent, os.W_OK)
     aside = (real.parent if is_beside else real) / REPLACED / f"{run}.{os.urandom(2).hex()}" / real.name
+    make_archive(aside.parents[1])
     _move(real, aside, [*names, *[os.fsencode(REPLACED)] * is_beside])
     with suppress(OSError):
         folder.rmdir()
@@ -175,9 +177,10 @@ def _set_aside(folder: Path, names: Iterable[bytes], run: str) -> Path:
 
 def _move(source: Path, target: Path, names: Iterable[bytes]) -> None:
     for name in map(os.fsdecode, names):
-        (target / name).parent.mkdir(parents=True, exist_ok=True)
         with suppress(FileNotFoundError):
             _make_writable(source / parent for parent in Path(name).parents)
+            for inner in reversed(Path(name).parents):
+                (target / inner).mkdir(stat.S_IMODE((source / inner).stat().st_mode), parents=True, exist_ok=True)
             (source / name).rename(target / name)
     for parent, folders, _ in os.walk(source, topdown=False):  # (an empty folder could pass for a checkpoint)
         for name in folders:

@@ -5,8 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from stretto.errors import DataError
-from stretto.joined.backup.store import BackupStore
-from stretto.joined.files.output_folder import write_file
+from stretto.joined.backup.restoring import find_intact
 from stretto.joined.launcher import say
 from stretto.joined.result.calls import Hosts
 from stretto.joined.saved.run import SavedRun, read_run
@@ -43,7 +42,7 @@ def find_weights(part: str, command: str | None, scratch: Path) -> tuple[str, Sa
             return shown, _read_latest(here[name])
         saved, problems = _fetch(Hosts(on_hosts[name], command), scratch / "weights")
         if saved is None and name not in here:
-            saved = _read_backup(name, scratch / "weights")
+            saved = _read_backup(name)
         if saved is not None or name in here:
             if problems:
                 say(f"other hosts may have later weights. {problems}")
@@ -62,13 +61,12 @@ def _read_latest(paths: list[Path]) -> SavedRun:
     return max(map(read_run, paths), key=lambda one: one.header.state.steps)
 
 
-def _read_backup(run: str, target: Path) -> SavedRun | None:
-    store = BackupStore(RunFolder(run, None).backup)
-    if (backup := store.find()) is None:
+def _read_backup(run: str) -> SavedRun | None:
+    if (found := find_intact([RunFolder(run, None).backup])) is None:
         return None
+    (_, backup), saved = found
     say(f"no host has given its weights, so these are from the backup of step {backup.global_step:,}")
-    write_file(target, store.read(backup.state))
-    return read_run(target)
+    return saved
 
 
 def _has_missed_steps(run: Run) -> bool:

@@ -15,8 +15,8 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
-from stretto.checkpoint import checksum, flatten, unflatten
 from stretto.checkpoint.safetensors_file import DTYPE_CODES
+from stretto.checkpoint.state_tree import checksum, flatten, unflatten
 from stretto.checkpoint.tensor_file import read_tensors, write_tensors
 from stretto.errors import DataError, UsageError
 from stretto.hooks.messages.rounds import StateTensor

@@ -1,0 +1,63 @@
+"""Follows the logs that a command appends to, since the other jobs of a sweep may append to them too.
+
+Such a log is never hidden or cut. Instead, a restarted command leaves out as many lines as the log has got from it
+since the save.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from dataclasses import astuple, dataclass
+from pathlib import Path
+from zlib import crc32
+
+
+@dataclass
+class LogEnd:
+    """Where the command has left a log.
+
+    Attributes:
+        size: of the log; -1 if it is not known.
+        lines: how many the command has appended up to its present step.
+        most_lines: how many of its lines the log has.
+    """
+
+    size: int = -1
+    lines: int = 0
+    most_lines: int = 0
+
+    def has_foreign_lines(self, size: int) -> bool:
+        return 0 <= self.size < size
+
+    def add(self, data: bytes) -> bytes:
+        """Count these bytes, and return those that the log lacks."""
+        *repeated, new = data.split(b"\n", max(0, self.most_lines - self.lines))
+        is_behind = self.lines + len(repeated) < self.most_lines
+        self.lines += data.count(b"\n")
+        self.most_lines = max(self.most_lines, self.lines)
+        return b"" if is_behind else new
+
+
+class LogEnds:
+    """A small file for each log in the folder of the journal. All processes of the command share them."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def _file_of(self, log: Path) -> Path:
+        return self._folder / f"end-{crc32(os.fsencode(log))}"
+
+    def read(self, log: Path) -> LogEnd:
+        with suppress(OSError, ValueError):
+            return LogEnd(*map(int, self._file_of(log).read_bytes().split()))
+        return LogEnd()
+
+    def write(self, log: Path, end: LogEnd) -> None:
+        with open(os.open(self._file_of(log), os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+            file.write(b"%20d %20d %20d" % astuple(end))
+
+    def note_size(self, log: Path, size: int) -> None:
+        """From now on, only what exceeds this size is foreign. With -1, the next size that the command finds counts."""
+        end = self.read(log)
+        self.write(log, LogEnd(size, end.lines, end.most_lines))
