@@ -9,7 +9,6 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from stretto.autotune.auto import Auto
-from stretto.autotune.auto import parse_strategy_or_auto as parse_strategy_or_auto
 from stretto.autotune.candidates import Candidate, Policy
 from stretto.autotune.decision import Decision
 from stretto.autotune.ladder import Ladder
