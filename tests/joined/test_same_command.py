@@ -138,6 +138,13 @@ def test_a_run_that_ends_while_a_job_waits_for_it_is_left(job, monkeypatch, fate
     assert not later.resumes and f"run-0 {fate}" in later.said
 
 
+def test_a_run_whose_only_backup_lacks_a_piece_does_not_begin_again_unasked(job, tmp_path):
+    job(moves=True)
+    next(tmp_path.glob("bucket/run-0/files/*")).unlink()
+    later = job(moves=True)
+    assert later.resumes == ("run-0",) and "but that is damaged" in later.said
+
+
 def test_a_damaged_label_is_named(job, tmp_path):
     job(moves=True)
     (tmp_path / "bucket/run-0/label").write_text("{")

@@ -9,7 +9,7 @@ import os
 import signal
 import socket
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -20,7 +20,7 @@ from stretto.core.redaction import redact
 from stretto.errors import NetworkError, StrettoError, UsageError
 from stretto.joined.backup import presence
 from stretto.joined.backup.buckets import describe_needs
-from stretto.joined.backup.reporting import AT_HOME, find_at_home
+from stretto.joined.backup.reporting import AT_HOME
 from stretto.joined.backup.store import BackupStore, hash_command
 from stretto.joined.backup.upkeep import has_finished
 from stretto.joined.hosts import unfinished
@@ -200,7 +200,8 @@ class _Search:
             return True
         if self.problem or not self._launch.bucket or (known is not None and known.outcome is not None):
             return False
-        notice = f"waiting up to {presence.SILENT_SECONDS:g} s to see whether another job still trains this run"
+        seconds = presence.find_silence(self._launch.bucket)
+        notice = f"waiting up to {seconds:g} s to see whether another job still trains this run"
         try:
             return presence.is_alive(self._launch.bucket, name, lambda: say(notice))
         except StrettoError as e:
@@ -211,8 +212,8 @@ class _Search:
         names = (former.name, *former.launch.resumes)
         if self._launch.is_invited:
             yield from _find_on_disk(names, has_others=former.launch.machines > 1)
-        elif backup := find_at_home(names):
-            yield Save(backup.global_step, former.name, AT_HOME, backup.used)
+        elif save := _find_backup(names, lambda name: BackupStore(RunFolder(name, None).backup), AT_HOME):
+            yield save
         elif self._planned is not None:
             yield from _find_on_hosts(former, self._planned)
         for url in filter(None, {former.launch.bucket, *former.launch.former_buckets}):
@@ -220,13 +221,25 @@ class _Search:
                 yield save
 
     def _find_in_bucket(self, url: str, names: Sequence[str]) -> Save | None:
-        backups = filter(None, (BackupStore.in_bucket(url, name).find() for name in names))
         try:
-            backup = presence.in_time(lambda: next(backups, None))
+            return presence.in_time(
+                lambda: _find_backup(names, partial(BackupStore.in_bucket, url), f"in {redact(url)}")
+            )
         except StrettoError as e:
             self.problem = str(e)
             return None
-        return None if backup is None else Save(backup.global_step, backup.run, f"in {redact(url)}", backup.used)
+
+
+def _find_backup(names: Sequence[str], open_store: Callable[[str], BackupStore], where: str) -> Save | None:
+    """A damaged backup counts too, so that the run ends with an error about it, and does not begin again unasked."""
+    damaged = None
+    for name in names:
+        store = open_store(name)
+        if (backup := store.find()) is not None:
+            return Save(backup.global_step, backup.run, where, backup.used)
+        if store.is_damaged:
+            damaged = Save(0, name, f"{where}, but that is damaged")
+    return damaged
 
 
 def _from_copy(run: Run, in_bucket: Former | None, *, is_from_here: bool) -> Former:
