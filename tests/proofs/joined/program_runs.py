@@ -69,11 +69,11 @@ class Machine:
         atexit.register(PREPARED[command].cleanup)
         shutil.copytree(self.folder, PREPARED[command].name, dirs_exist_ok=True)
 
-    def words(self, command):
+    def words(self, command, **environ):
         return [
             "env",
             "-i",
-            *map("=".join, self.environ.items()),
+            *map("=".join, (self.environ | environ).items()),
             "timeout",
             "-k30",
             str(PATIENCE),
@@ -82,11 +82,15 @@ class Machine:
             command,
         ]
 
-    def run(self, command, log):
-        """Return the exit code and the output. Some programs report their use, so none gets a network."""
+    def start(self, command, log, **environ):
+        """Some programs report their use, so none gets a network."""
         with only_loopback(), open(self.folder / log, "w") as output:
             pipes = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
-            process = subprocess.Popen(self.words(command), cwd=self.folder, **pipes)
+            return subprocess.Popen(self.words(command, **environ), cwd=self.folder, **pipes)
+
+    def run(self, command, log):
+        """Return the exit code and the output."""
+        process = self.start(command, log)
         try:
             return process.wait(), (self.folder / log).read_text()
         finally:

@@ -7,7 +7,9 @@ import shlex
 import signal
 import sys
 import time
+from contextlib import suppress
 from dataclasses import replace
+from subprocess import Popen
 
 import psutil
 import pytest
@@ -16,6 +18,7 @@ from program_recipes import ONE_MACHINE, division
 from program_results import RESULTS, RUNS, measure, recorded_alone
 from program_runs import PATIENCE, SHARE, Machine, is_acceptable, joining, run_joined, split_epochs, tally
 from programs import PROGRAMS, TRIED_WITH_EPOCHS
+from support.power_cuts import cut_power
 from support.ssh_hosts import SshHosts, why_unavailable
 
 pytestmark = pytest.mark.proof
@@ -78,6 +81,39 @@ def test_two_local_machines_divide_the_epochs_on_request(name, tmp_path):
     program = PROGRAMS[name]
     joined = run_joined(program, tmp_path, recorded_alone(name), f"--divide epochs {program.options}")
     assert joined["verdict"] == ("refused" if program.refusal else "right"), joined
+
+
+def stop_at(machine, step, stop):
+    """Run a job until that step, and return its output."""
+
+    def has_arrived():
+        assert job.poll() is None, log.read_text()
+        with suppress(FileNotFoundError):  # (a replay hides it)
+            return f'"step": {step},' in (machine.folder / "trained").read_text()
+        return False
+
+    log = machine.folder.parent / "job.log"
+    job = machine.start(joining("", machine.program.train), log, SLOW_FROM=str(step))
+    try:
+        wait_until(has_arrived, [])
+        stop(job)
+        job.wait()
+    finally:
+        cut_power(job)
+    return log.read_text()
+
+
+@pytest.mark.parametrize("name", ["timm", "monai"])
+def test_one_machine_ends_with_the_programs_own_weights_also_after_sigterm_and_sigkill(name, tmp_path):
+    program, steps = PROGRAMS[name], recorded_alone(name)["steps"]
+    alone, unbroken, stopped = (Machine(program, tmp_path / folder) for folder in ("alone", "unbroken", "stopped"))
+    assert alone.run(program.train, "../alone.log")[0] == 0
+    said = stop_at(stopped, steps // 3, Popen.terminate) + stop_at(stopped, 2 * steps // 3 + 2, cut_power)
+    for machine in (unbroken, stopped):
+        code, output = machine.run(joining("", program.train), "../joined.log")
+        assert code == 0 and "It matches" in output and machine.load() == alone.load(), output
+    said += output
+    assert said.count("replays its finished steps") == 2 and "begins again" not in said, said
 
 
 def keep_own_lines(file, machine):

@@ -2,7 +2,7 @@
 
 It appends each batch that reaches the model or its loss to the file ``trained`` or ``evaluated`` in the working folder.
 The variable ``TALLY`` names one of ``PLACES``. If the file ``hold`` exists, the training pauses when it has seen the
-number of samples in that file. It continues slowly when the file is removed.
+number of samples in that file. It continues slowly when the file is removed, and from the step ``SLOW_FROM`` on.
 
 With ``AWAITS_BACKWARD``, a training batch goes to the file ``computed``, and to ``trained`` only if a backward pass
 follows. A forward pass inside ``backward()`` goes to ``repeated``. The file ``weights.npz`` gets the trained weights of
@@ -163,7 +163,7 @@ def note(layer, samples):
     while is_held():
         delay[0] = 0.3
         time.sleep(0.1)
-    time.sleep(delay[0])
+    time.sleep(0.3 if step >= float(os.environ.get("SLOW_FROM", "inf")) else delay[0])
 
 
 def append(name, batch):
