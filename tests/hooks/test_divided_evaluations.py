@@ -68,7 +68,7 @@ def test_flags_and_the_caches_of_a_stock_model_are_no_change():
 def test_each_batch_of_a_turn_is_a_sign_of_life(monkeypatch):
     data = make_data()
     loader = DataLoader(range(3))
-    batches = LazyIterator(iter(loader), 0, lambda _: False, 1, lambda x: x).list_rest()
+    batches = LazyIterator(iter(loader), 0, lambda _: False, lambda: 1, lambda x: x).list_rest()
     evaluation = _Evaluation(SimpleNamespace(data=data), _make_trainer(), loader, SimpleNamespace(batches=batches))
     counts = []
 

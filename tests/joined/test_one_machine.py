@@ -165,7 +165,7 @@ def accelerated(model, data, crashes):
     return losses
 
 
-def by_hand(model, data, crashes, resumes=False, varies=False):
+def by_hand(model, data, crashes, resumes=False):
     """It has no loader. If it ``resumes``, its own checkpoint lacks the generators."""
     optimizer = torch.optim.Adam(model.parameters(), 0.01)
     first = 0
@@ -176,7 +176,7 @@ def by_hand(model, data, crashes, resumes=False, varies=False):
     for epoch in range(first, 4):
         for step, indices in enumerate(torch.randperm(160).split(8), 20 * epoch + 1):
             optimizer.zero_grad()
-            model(data[indices] + torch.rand(step if varies else 3).mean())["loss"].backward()
+            model(data[indices] + torch.rand(step).mean())["loss"].backward()
             optimizer.step()
             crash_once(step, crashes)
         if resumes:
@@ -314,11 +314,6 @@ def test_a_loop_around_accelerate_logs_the_true_loss_and_norm_of_the_saved_step(
 
 def test_a_loop_that_shuffles_by_itself_keeps_its_order(join):
     assert compare(join, "by_hand", (33, 50, 58)).count(RESTART) == 3
-
-
-def test_an_order_that_cannot_be_repeated_is_reported(join):
-    said = join("by_hand", machines=1, file=__file__, shows_all=False, crashes=(58,), varies=True).said
-    assert "the random order of its samples" in said and "It matches" not in said
 
 
 @pytest.mark.parametrize("step", [43, 58, 81])

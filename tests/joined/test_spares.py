@@ -5,6 +5,7 @@ The clock decides nothing here: each test says which choice is the faster one.
 
 import ast
 import os
+import random
 import signal
 import sys
 import time
@@ -13,11 +14,12 @@ from pathlib import Path
 import pytest
 import torch
 from support import forked, scripted_policy
+from support.divided_data import Endless
 from test_joined_runs import import_framework
 from test_joined_runs import join as join
 from test_parked_weights import large_model as large_model
 from torch import nn
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 from stretto.joined.machine.disk import ThisDisk
 from stretto.joined.machine.spare_copies import SpareCopies
@@ -59,10 +61,53 @@ class Model(nn.Sequential):
         return {"loss": (super().forward(x) - x).square().mean()}
 
 
-def plain(model, data, on_step, accumulate=1, workers=0):
+class Shuffled:
+    """Draws from Python's generator when a pass begins, and from PyTorch's for each index if it ``is_lazy``."""
+
+    def __init__(self, size, *, is_lazy=False):
+        self.size, self.is_lazy = size, is_lazy
+
+    def __len__(self):
+        return self.size
+
+    def __iter__(self):
+        left = random.sample(range(self.size), self.size)
+        while left:
+            yield left.pop(int(torch.randint(len(left), ())) if self.is_lazy else -1)
+
+
+class Stream(IterableDataset):
+    def __init__(self, data):
+        self.data = data
+
+    def __iter__(self):
+        return (self.data[index] for index in Shuffled(len(self.data)))
+
+
+class Noisy:
+    def __init__(self, data):
+        self.data, self.generators = data, [torch.Generator().manual_seed(1)]
+
+    def __len__(self):
+        return len(self.data)
+
+    def __getitem__(self, index):
+        return self.data[index] + torch.rand((), generator=self.generators[0])
+
+
+def make_loader(data, size, order, workers=0):
+    if order in ("sampler", "lazy"):
+        return DataLoader(data, size, sampler=Shuffled(len(data), is_lazy=order == "lazy"), num_workers=workers)
+    if order == "stream":
+        return DataLoader(Stream(data), size, num_workers=workers)
+    kind = Endless if order == "endless" else DataLoader
+    return kind(Noisy(data) if order == "noisy" else data, size, shuffle=True, num_workers=workers)
+
+
+def plain(model, data, on_step, accumulate=1, workers=0, order=""):
     """Two epochs of 60 steps."""
     optimizer = torch.optim.Adam(model.parameters(), 0.003)
-    loader = DataLoader(data, 32 // accumulate, shuffle=True, num_workers=workers)
+    loader = make_loader(data, 32 // accumulate, order, workers)
     losses = []
     for _ in range(2):
         for x in loader:
@@ -95,7 +140,7 @@ def trainer(model, data, on_step, accumulate=1):
     Trainer(model, arguments, train_dataset=[{"x": x} for x in data], callbacks=[Steps()]).train()
 
 
-def lightning(model, data, on_step, accumulate=1):
+def lightning(model, data, on_step, accumulate=1, order=""):
     from lightning import LightningModule, Trainer
 
     class Task(LightningModule):
@@ -111,7 +156,7 @@ def lightning(model, data, on_step, accumulate=1):
     (task := Task()).model = model
     quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
     fit = Trainer(max_epochs=2, accelerator="cpu", accumulate_grad_batches=accumulate, **quiet).fit
-    fit(task, DataLoader(data, 32 // accumulate, shuffle=True))
+    fit(task, make_loader(data, 32 // accumulate, order))
 
 
 def train(
@@ -133,6 +178,7 @@ def train(
 
     log = open("open.log", "w") if logs else None  # noqa: SIM115
     torch.manual_seed(0)
+    random.seed(0)
     middle = [nn.BatchNorm1d(8), nn.Dropout(0.2)] if is_random else []
     model = Model(nn.Linear(8, 8), *middle, nn.Tanh(), nn.Linear(8, 8))
     if noise and machine == "1":
@@ -199,6 +245,23 @@ def test_machines_that_have_begun_apart_can_share_their_steps(join, choose, accu
 def test_the_run_survives_its_only_trainer_with_the_scripts_bits(join, fault, result):
     said = compare(join, "plain", is_random=True, fault=fault, result=result).said
     assert ("machine 1 continues from the last copy" in said) == (result == 1)
+
+
+@pytest.mark.sampled(2, among="plain-(lazy|endless)")
+@pytest.mark.parametrize("order", ["endless", "lazy", "stream", "noisy"])
+@pytest.mark.parametrize("loop", ["plain", "lightning"])
+def test_the_trainer_and_the_spare_after_it_draw_the_scripts_own_numbers(join, loop, order):
+    said = compare(join, loop, is_random=True, fault="machine", result=1, order=order).said
+    assert ALONE in said and "begins again" not in said
+
+
+@pytest.mark.sampled(1, among="sampler")
+@pytest.mark.parametrize("order", ["sampler", "endless", "stream"])
+def test_a_spare_that_comes_back_inside_an_epoch_has_the_trainers_order(join, choose, large_model, order):
+    choose(shared=20)
+    ended = join("plain", chooses=True, file=__file__, awaits_spare=True, order=order, accumulate=2)
+    assert "machine 1 has caught up" in ended.said and "It matches" in ended.said
+    torch.testing.assert_close(ended.saved(0)["weights"], ended.saved(1)["weights"], rtol=0, atol=0)
 
 
 def test_a_spare_has_the_trainers_files_and_none_of_their_earlier_versions(join, monkeypatch):

@@ -35,6 +35,7 @@ class EpochShards:
     """
 
     def __init__(self, whole: Any, seat: Seat, seed: int, cut: Callable[[Any, Order], Any]) -> None:
+        self._own = whole
         if type(whole) is BatchSampler and type(whole.sampler) is RandomSampler and whole.sampler.generator is not None:
             seed = whole.sampler.generator.initial_seed()
             whole = copy.copy(whole)
@@ -53,10 +54,11 @@ class EpochShards:
     def __iter__(self) -> Iterator[Any]:
         self._read += 1
         order = self._order_of(self._read)
-        return iter(self._cut(divide(self._whole, self._seat, order), order))
+        whole = self._own if self._seat.streams.are_untouched else self._whole
+        return iter(self._cut(divide(whole, self._seat, order), order))
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(vars(self).get("_whole"), name)
+        return getattr(vars(self).get("_own"), name)
 
     def begin_epoch(self) -> Order:
         """Return the order of the epoch that the script begins."""

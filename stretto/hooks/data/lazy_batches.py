@@ -119,22 +119,27 @@ class LazyIterator:
     Args:
         number: that of the next batch in its pass.
         is_wanted: gets such a number. A wrong answer costs only time.
-        spacing: at least one in so many batches is wanted, as a rule. The sampler is read that much further ahead.
+        find_spacing: at least one in so many batches is wanted, as a rule. The sampler is read that much further ahead.
         place: moves a batch that is loaded later to its device.
     """
 
     def __init__(
-        self, iterator: Any, number: int, is_wanted: Callable[[int], bool], spacing: int, place: Callable[[Any], Any]
+        self,
+        iterator: Any,
+        number: int,
+        is_wanted: Callable[[int], bool],
+        find_spacing: Callable[[], int],
+        place: Callable[[Any], Any],
     ) -> None:
         self._fetcher = _Fetcher(iterator, place)
         self._is_wanted = is_wanted
         self._ahead = self._fetcher.pending.copy()
-        self._window = 1 + spacing * self._fetcher.depth
+        self._find_spacing = find_spacing
         self._number = number
         self._judged = 0  # How many of the batches ahead were sent, or were not wanted.
 
     def __next__(self) -> Any:
-        self._read_ahead(max(0, self._window - len(self._ahead)))
+        self._read_ahead(max(0, 1 + self._find_spacing() * self.depth - len(self._ahead)))
         if not self._ahead:
             raise StopIteration
         self._prefetch()

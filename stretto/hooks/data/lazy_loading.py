@@ -6,7 +6,6 @@ A pass becomes lazy only when an adapter draws from it inside :meth:`LazyLoading
 
 from __future__ import annotations
 
-import random
 import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -16,17 +15,16 @@ from numbers import Integral
 from typing import Any, Final, TypeAlias
 from weakref import WeakSet
 
-import torch
 from torch.utils.data import DataLoader
 
 from ..intercept.patch import assigned
 from ..shared.counters import read_counters
 from ..shared.features import Feature
-from ..shared.optional_numpy import HAS_NUMPY, np
 from ..shared.unrecorded import unrecorded
 from ..step.controller import StepController
 from .checks.collators import find_dependence
 from .checks.probes import has_position
+from .generators import KINDS
 from .lazy_batches import LazyBatch, LazyIterator, can_defer
 from .passes import Pass
 from .random_streams import RandomStreams
@@ -34,11 +32,6 @@ from .slice_loading import can_load_again
 from .sources import Source, Sources
 
 _Choose: TypeAlias = Callable[[int], range | None]
-_GENERATORS: Final = (
-    random.Random,
-    torch.Generator,
-    *((np.random.Generator, np.random.RandomState) if HAS_NUMPY else ()),
-)
 _HAS_POSITION: Final = "the data is a stream, or the loader or its dataset keeps a position of its own"
 _HAS_GENERATOR: Final = "the collator has a seed or a generator of its own"
 _HAS_STATE: Final = "its dataset has a generator or a counter of its own, or its samples were not compared"
@@ -156,7 +149,7 @@ class LazyLoading:
         if source.is_stream or not (can_defer(loader) and source.follows_indices):
             return None
         inner = iterator.inner if isinstance(iterator, _PassIterator) else iterator
-        return LazyIterator(inner, drawn, lambda _: True, 1, partial(_place, None))
+        return LazyIterator(inner, drawn, lambda _: True, lambda: 1, partial(_place, None))
 
     def _may_begin(self, current: Pass, loader: DataLoader[Any]) -> bool:
         deferral = self._deferral
@@ -197,15 +190,17 @@ class LazyLoading:
     def _begin(self, one: _PassIterator, deferral: Deferral) -> LazyIterator:
         deferral.is_lazy = True
         if deferral.evaluates:
-            lazy = LazyIterator(one.inner, one.drawn, lambda _: False, 1, deferral.place)
+            lazy = LazyIterator(one.inner, one.drawn, lambda _: False, lambda: 1, deferral.place)
             deferral.batches = lazy.list_rest()
             return lazy
-        # A slice is cut when its indices are read, so that must happen no earlier than it has to.
-        spacing = self._count_per_step(deferral) if self.leaves_out_batches else 1
         is_wanted = partial(self._is_wanted, one.current, deferral)
-        lazy = LazyIterator(one.inner, one.drawn, is_wanted, spacing, deferral.place)
+        lazy = LazyIterator(one.inner, one.drawn, is_wanted, partial(self._find_spacing, deferral), deferral.place)
         self._iterators.add(lazy)
         return lazy
+
+    def _find_spacing(self, deferral: Deferral) -> int:
+        """A slice is cut when its indices are read, and a sampler may draw. So that happens no earlier than it must."""
+        return self._count_per_step(deferral) if self.leaves_out_batches and not self._streams.are_untouched else 1
 
     def _count_per_step(self, deferral: Deferral) -> int:
         return deferral.per_step or self._controller.training.recipe.micro_batches
@@ -260,7 +255,7 @@ def _has_generator(collator: object, depth: int = _WRAPPERS) -> bool:
     parts = [*getattr(getattr(collator, "__self__", collator), "__dict__", {}).values()]
     if isinstance(collator, partial):
         parts += [collator.func, *collator.args, *collator.keywords.values()]
-    return any(isinstance(x, _GENERATORS) or (depth and callable(x) and _has_generator(x, depth - 1)) for x in parts)
+    return any(isinstance(x, KINDS) or (depth and callable(x) and _has_generator(x, depth - 1)) for x in parts)
 
 
 def _place(device: object, batch: Any) -> Any:

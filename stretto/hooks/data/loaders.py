@@ -17,6 +17,7 @@ from ..shared.torch_internals import has_process_group
 from ..shared.unrecorded import unrecorded
 from .digests import length_of
 from .endless import EndlessBatches, EpochShards, find_wrapped
+from .generators import keeping, list_global
 from .lazy_loading import LazyLoading
 from .passes import DataProgress, Pass
 from .random_streams import is_main_thread
@@ -72,7 +73,7 @@ class Loaders:
 
     def are_followed(self) -> bool:
         """A loader inside a data worker or inside divided data is a part of the dataset, and is left alone."""
-        return get_worker_info() is None and not self.seat.streams.common_is_active
+        return get_worker_info() is None and not self.seat.streams.is_inside_data
 
     def _divides_now(self, source: Source) -> bool:
         return self.sources.may_train and not source.evaluates and self.sources.divides(source)
@@ -161,7 +162,7 @@ class Loaders:
         if divided:
             self.on_divide(source, loader)
         skipped = sum(getattr(layer, "skip_batches", 0) for layer in layers[:-1])
-        length = length_of(loader)
+        length = self.measure(loader)
         source.told_shard = told_shard  # that len() was not the script's
         epoch = getattr(sampler_of(loader), "epoch", None)
         epoch = epoch if isinstance(epoch, int) else 0
@@ -180,6 +181,11 @@ class Loaders:
             may_be_shortened=not _is_stateful(loader) and _is_ordered(loader),
             find_loader=weakref.ref(loader),
         )
+
+    def measure(self, loader: object) -> int | None:
+        """Return a ``len()`` that the script has not asked for. A sampler may shuffle to count its batches."""
+        with keeping(list_global().values() if self.seat.streams.are_untouched and is_main_thread() else ()):
+            return length_of(loader)
 
     def iterate(self, loader: DataLoader[Any], make_iterator: Callable[[], Any]) -> Iterator[Any]:
         """Return the iterator for the script."""
@@ -326,7 +332,7 @@ class _Batches:
             raise StopIteration
         if current.order is current.source.order and current.divided:
             current.source.iterator = weakref.ref(self)
-        if self._looks_ahead:
+        if self._looks_ahead and not self._loaders.seat.streams.are_untouched:  # (the loop would draw too late)
             self._ahead.append(next(self._batches, _END))
             is_last = self._ahead[0] is _END
         else:

@@ -78,6 +78,11 @@ class Order:
     """The state of the script's own generator, if the order follows from that instead of the seed."""
     redraw: Callable[[Tensor | None], None] = field(default=lambda drawn_from: None)
     """Replaces the unread part of a permutation with that of such a state, or else with that of the seed."""
+    draws: dict[int, dict[str, str]] = field(default_factory=dict)
+    """By the position, the states of untouched generators from which any other sampler or a stream has drawn there."""
+    has_all_draws: bool = True
+    repeat: Callable[[dict[int, dict[str, str]]], None] = field(default=lambda draws: None)
+    """Reads such a pass again up to its present position, with these draws."""
     digest: str | None = None
     """None until the start of the order has been read."""
     later_digests: dict[int, str] = field(default_factory=dict)
@@ -101,6 +106,12 @@ class Order:
     """By its number, the size to which a slice is filled."""
     withheld: list[Any] | None = None
     """What other machines get instead of this one, until the pass shows that it trains."""
+
+    @property
+    def is_interleaved(self) -> bool:
+        """Whether the order depends on what else the script has drawn during the pass."""
+        names = [name for states in self.draws.values() for name in states]
+        return len(set(names)) < len(names)
 
     def keep_whole(self, number: int) -> None:
         """The script gets the whole batch in place of this filled slice."""

@@ -16,8 +16,8 @@ from ..intercept.patch import Function, replace
 from ..shared.features import Feature
 from ..shared.import_watch import fall_back, when_imported
 from ..shared.seeds import derive_seed
+from ..shared.torch_internals import count_ranks
 from ..shared.unrecorded import unrecorded
-from .digests import length_of
 from .fastai import patch_fastai
 from .lazy_batches import OwnIndices
 from .loaders import Loaders
@@ -102,7 +102,9 @@ class _Patches:
         has_batches = getattr(loader, "batch_sampler", None) is not None  # (fastai imitates a loader)
         is_indexed = has_batches and not isinstance(loader.dataset, IterableDataset)
         seat = self._loaders.seat
-        return (is_indexed and seat.streams.keeps_all) or seat.controller.training.is_alone
+        return (
+            (is_indexed and seat.streams.keeps_all) or seat.streams.are_untouched or seat.controller.training.is_alone
+        )
 
     def _iterate(self, original: Callable[..., Any], loader: DataLoader[Any]) -> Any:
         seat = self._loaders.seat
@@ -136,6 +138,7 @@ class _Patches:
         streams = self._loaders.seat.streams
         lacks_generator = isinstance(sampler, RandomSampler) and sampler.generator is None
         is_kept = streams.demands_orders and (streams.keeps_orders or streams.may_keep_orders)
+        is_kept |= streams.are_untouched and count_ranks() > 1
         if lacks_generator and self._loaders.sources.choice != "own" and not is_kept:
             self._given_generators.add(sampler)
             sampler.generator = torch.Generator(torch.get_default_device()).manual_seed(streams.take_common_seed())
@@ -154,7 +157,7 @@ class _Patches:
         while self._given_generators and self._loaders.seat.streams.may_keep_orders:
             self._given_generators.pop().generator = None
         for batch in original(loader):
-            current = current or _adopt(self._prepared[inner], loader)
+            current = current or _adopt(self._prepared[inner], loader, self._loaders.measure)
             if current is not None:
                 self._loaders.progress.on_batch(current, batch, is_last=loader.end_of_dataloader)
             yield batch
@@ -170,7 +173,7 @@ def _reads_for_other_ranks(loader: Any) -> bool:
     return hasattr(loader, "split_batches") and loader.state.num_processes > 1
 
 
-def _adopt(current: Pass | None, loader: Any) -> Pass | None:
+def _adopt(current: Pass | None, loader: Any, measure: Callable[[Any], int | None]) -> Pass | None:
     """Complete the pass of an inner loader with what Accelerate's loader knows."""
     if current is not None:
         current.first_epoch = max(current.first_epoch, loader.iteration)
@@ -179,7 +182,7 @@ def _adopt(current: Pass | None, loader: Any) -> Pass | None:
         if _reads_for_other_ranks(loader):
             current.stride *= 1 if loader.split_batches else loader.state.num_processes
             current.may_be_shortened = False
-        if (length := length_of(loader)) is not None:
+        if (length := measure(loader)) is not None:
             current.length = length + sum(getattr(each, "skip_batches", 0) for each in batch_samplers_of(loader)[:-1])
     return current
 

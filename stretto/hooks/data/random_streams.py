@@ -4,6 +4,9 @@ PyTorch's generator keeps its seed beside its state, only to answer ``torch.init
 machine's own stream, and that seed is the common stream. So ``torch.manual_seed()`` sets both streams, and a
 checkpoint with ``torch.get_rng_state()`` saves both, without a patch.
 
+While one machine makes all steps, the generators are *untouched*: all of the script's code draws from them as it does
+alone, and the common stream is kept here instead. A run that may choose one machine begins like that on all machines.
+
 Shared steps keep the script's own stream for as long as all machines draw the same from it. The common stream advances
 meanwhile, so that it can take over.
 """
@@ -16,7 +19,8 @@ import multiprocessing
 import os
 import random
 import threading
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any, Final
 
 import torch
@@ -29,6 +33,7 @@ from ..shared.optional_numpy import HAS_NUMPY, np
 from ..shared.seeds import derive_seed
 from ..shared.torch_internals import count_ranks
 from ..step.training import ScriptTraining
+from .generators import write
 from .thread_generator import ThreadGenerator
 
 _KEPT_PASSES: Final = 3
@@ -39,13 +44,14 @@ _KEPT: Final = 1 << 48
 """Added to a common seed while the state beside it is the script's own."""
 
 
-def seed_process(seed: int) -> None:
+def seed_process(seed: int, *, keeps_generators: bool = True) -> None:
     """Seed a rank like the same rank of the other machines.
 
     The ranks of one machine get different seeds, as they do without Stretto.
     """
     seed = derive_seed(seed, _local_rank()) % _WORD
-    random.seed(seed)
+    if not (keeps_generators and ENTROPY.has_python_seed):
+        random.seed(seed)
     torch.manual_seed(seed)
     if (
         HAS_NUMPY and np.random.mtrand.get_bit_generator().seed_seq is not None
@@ -82,11 +88,6 @@ def common_seed(*numbers: int) -> int:
     return _MARK * _WORD + derive_seed(*numbers) % _WORD
 
 
-def _read_seed() -> int:
-    seed = torch.initial_seed()
-    return seed - _KEPT if (seed - _KEPT) // _WORD == _MARK else seed
-
-
 def _digest_state() -> int:
     state = torch.get_rng_state()
     return hash(ctypes.string_at(state.data_ptr() + 8, state.nbytes - 8))
@@ -98,9 +99,21 @@ class RandomStreams:
     Args:
         training: if this shares its steps, the loaders shuffle as they do on one machine.
         demands_orders: they also do so with several ranks, and if they are endless.
+        keeps_generators: whether they may be untouched. Saved runs may have begun without that.
+        may_train_alone: whether one machine may get all steps after the first ones.
     """
 
-    def __init__(self, machine: int, training: ScriptTraining | None = None, *, demands_orders: bool = False) -> None:
+    def __init__(
+        self,
+        machine: int,
+        training: ScriptTraining | None = None,
+        *,
+        demands_orders: bool = False,
+        keeps_generators: bool = True,
+        may_train_alone: bool = False,
+    ) -> None:
+        self.keeps_generators = keeps_generators
+        self._awaits_choice = may_train_alone
         self._machine = machine
         self._training = training
         self.demands_orders = demands_orders
@@ -116,6 +129,8 @@ class RandomStreams:
         self._seed_of_script = 0
         self._written: int | None = None
         """The last common seed that this process wrote."""
+        self._in_its_place: int | None = None
+        """The script's seed, which untouched generators have instead."""
         self._seedings = 0
         """How often the script was found to have seeded or restored PyTorch's generator."""
         self._separated = False
@@ -130,6 +145,8 @@ class RandomStreams:
         """Whether the set-up has restored the generators from a checkpoint of a joined run."""
         self._borrowers: set[int] = set()
         """The threads that are inside a :class:`CommonState`."""
+        self._readers: set[int] = set()
+        """The threads that read a divided sampler or stream with untouched generators."""
         self._parked: tuple[Any, Any] = None, None
         """Meanwhile, the script's state of Python's generator, and its bit generator of NumPy."""
         self._parked_normal: dict[str, Any] | None = None
@@ -146,11 +163,19 @@ class RandomStreams:
     # The script's stream
 
     @property
-    def keeps_all(self) -> bool:
-        """Whether all generators stay the script's own, whoever draws from them."""
+    def are_untouched(self) -> bool:
         training = self._training
-        if training is None:
+        if training is None or not self.keeps_generators or self._has_given_up:
             return False
+        is_undivided = training.is_undivided or (self._awaits_choice and not self.restored)
+        return is_undivided and training.division.is_in_lockstep
+
+    @property
+    def keeps_all(self) -> bool:
+        """Whether all generators stay the script's own outside of samplers and streams."""
+        training = self._training
+        if training is None or self.are_untouched:
+            return training is not None
         if training.draws_batches or training.has_taken_turns:
             return training.draws_batches
         return training.runs_whole_loop or (training.is_undivided and self.may_keep_orders)
@@ -159,12 +184,12 @@ class RandomStreams:
     def may_keep_orders(self) -> bool:
         """Whether the steps are shared, by one rank. Only the first rank's generator can be copied to a replica.
 
-        The only machine of a run saves those of all its ranks.
+        A machine that trains alone saves those of all its ranks.
         """
         training = self._training
         if training is None or not training.division.is_in_lockstep:
             return False
-        return count_ranks() == 1 or (training.is_undivided and training.machines == 1)
+        return count_ranks() == 1 or self.are_untouched or (training.is_undivided and training.machines == 1)
 
     @property
     def keeps_orders(self) -> bool:
@@ -177,7 +202,7 @@ class RandomStreams:
         self._is_paused |= self.keeps_orders
         self._has_given_up = True
         if not self.is_common():
-            self._write(_read_seed())
+            self._write(self._read_seed())
 
     def adopt(self, state: torch.Tensor | None, *, keeps_orders: bool) -> None:
         """Continue with the leader's ``state`` of PyTorch's CPU generator, if that is the script's own."""
@@ -207,12 +232,15 @@ class RandomStreams:
 
     def on_sync(self) -> None:
         """The first sync point may end the steps that all machines compute in full."""
+        self._awaits_choice = False
+        if self._in_its_place is not None and self._read_seed() == self._written:
+            self._write(self._read_seed())
         if self._postponed is not None and not (self.keeps_all or self.is_common()):
             self._seed(self._postponed)
 
     def before_pass(self, loader: int, step: int) -> None:
         """Let a replay of a run of one machine begin a saved pass as before. Its skipped steps have drawn nothing."""
-        if self._training is None or not (self._training.is_undivided and self.keeps_all) or self.common_is_active:
+        if self._training is None or not (self._training.is_undivided and self.keeps_all) or self.is_inside_data:
             return
         saved_step, state = self.saved_passes.get(loader, (-1, None))
         if saved_step == step:
@@ -230,11 +258,11 @@ class RandomStreams:
     @property
     def seed_of_script(self) -> int:
         """What ``torch.initial_seed()`` would return without the common stream."""
-        return self._seed_of_script if _read_seed() == self._written else _read_seed()
+        return self._seed_of_script if self._read_seed() == self._written else self._read_seed()
 
     def note_set_up(self) -> None:
         """Call this before a divided pass. How many numbers the script draws from then on depends on its batches."""
-        seedings = self._seedings + (_read_seed() != self._written)
+        seedings = self._seedings + (self._read_seed() != self._written)
         if not self._has_stepped and seedings != self._seedings_of_set_up:
             self._set_up = self._peek()
             self._seedings_of_set_up = seedings
@@ -251,7 +279,7 @@ class RandomStreams:
 
     def is_common(self) -> bool:
         """Whether the global generators are as the script has seeded them, and thus equal on all machines."""
-        return not self._separated or _read_seed() != self._written
+        return not self._separated or self._read_seed() != self._written
 
     def _separate(self) -> None:
         """Seed each generator from itself, so that ranks with equal generators still have equal ones."""
@@ -285,7 +313,7 @@ class RandomStreams:
                 random.seed(python)
                 if HAS_NUMPY:
                     np.random.seed(numpy % _WORD)
-            common = _read_seed()
+            common = self._read_seed()
             if not self.keeps_orders:
                 torch.default_generator.manual_seed(cpu)
             self._write(common)
@@ -297,7 +325,7 @@ class RandomStreams:
     def take_common_seed(self) -> int:
         """Return a seed that is equal on all machines, and advance the common stream."""
         with self._lock:
-            seed = _read_seed()
+            seed = self._read_seed()
             if seed != self._written:
                 self._separated = False
                 self._seedings += 1
@@ -310,31 +338,53 @@ class RandomStreams:
     def begin_orders(self) -> tuple[int, int]:
         """Return the number of the script's latest seeding, and the seed from which a loader's orders follow."""
         with self._lock:
-            seed = _read_seed()
+            seed = self._read_seed()
             written = self._written
             taken = self.take_common_seed()
             return self._seedings, taken if seed == written else seed
 
     def is_current(self, seeding: int | None) -> bool:
         with self._lock:
-            return seeding == self._seedings and _read_seed() == self._written
+            return seeding == self._seedings and self._read_seed() == self._written
 
     def on_epoch(self, seed: int | None) -> None:
         """Keep the seed of the epoch's order where a checkpoint saves it."""
         with self._lock:
             self._write(self.take_common_seed() if seed is None else seed)
 
+    def _read_seed(self) -> int:
+        seed = torch.initial_seed()
+        if seed == self._in_its_place and self._written is not None:
+            return self._written
+        return seed - _KEPT if (seed - _KEPT) // _WORD == _MARK else seed
+
     def _write(self, seed: int) -> None:
+        self._written = seed
+        self._in_its_place = torch.initial_seed() if self.are_untouched else None
+        if self.are_untouched:
+            return
         state = torch.get_rng_state()
         state[:8].view(torch.int64)[0] = seed + _KEPT * (self.keeps_orders and seed // _WORD == _MARK)
         torch.set_rng_state(state)
-        self._written = seed
 
     # The generators of Python and NumPy, which all threads share
 
     @property
     def common_is_active(self) -> bool:
         return threading.get_ident() in self._borrowers
+
+    @property
+    def is_inside_data(self) -> bool:
+        """Whether this thread reads divided data, or tests it. A loader in there is a part of that data."""
+        return self.common_is_active or threading.get_ident() in self._readers
+
+    @contextmanager
+    def reading_untouched(self) -> Iterator[None]:
+        with ExitStack() as undo:
+            if not self.is_inside_data:
+                self._readers.add(threading.get_ident())
+                undo.callback(self._readers.discard, threading.get_ident())
+            yield
 
     def lend(self, states: tuple[Any, Any]) -> None:
         with self._lock:
@@ -402,6 +452,15 @@ class CommonState:
         self._states = _seeded_states(seed, seed)
         self._generator = torch.Generator().manual_seed(seed)
         self._undo = ExitStack()
+
+    def continue_from(self, states: Mapping[str, str]) -> None:
+        """Take some encoded states of the global generators. Call it outside of the context."""
+        python = random.Random(0)
+        python.setstate(self._states[0])
+        own = {"python": python, "cpu": self._generator, "numpy": HAS_NUMPY and np.random.RandomState(self._states[1])}
+        for name in states.keys() & own.keys():
+            write(own[name], states[name])
+        self._states = python.getstate(), self._states[1]
 
     def __enter__(self) -> None:
         if self._streams.common_is_active:  # a stream reads an iterator that the script has made earlier

@@ -53,7 +53,14 @@ class RankData:
         self.controller = StepController(settings, is_elastic_restart=is_elastic_restart())
         shard = Interleaving(settings.machine, settings.shares or [1] * settings.machines)
         training = self.controller.training if settings.keeps_shuffle else None
-        self.streams = RandomStreams(settings.machine, training, demands_orders=options.gradient_bits is not None)
+        self.streams = RandomStreams(
+            settings.machine,
+            training,
+            demands_orders=options.gradient_bits is not None,
+            keeps_generators=settings.keeps_generators,
+            may_train_alone=settings.briefing.is_undivided
+            or (options.may_train_alone and not settings.has_given_shares),
+        )
         self._seat = Seat(
             settings.machine, settings.machines, self.streams, shard, self.controller, settings.fills_shares
         )
@@ -79,7 +86,8 @@ class RankData:
         A pool that is started after the optimizer works for the training, so its seeds differ by machine.
         """
         is_own = parent_has_optimizer and is_pool_worker()
-        seed_process(derive_seed(self._seed, self._seat.machine) if is_own else self._seed)
+        seed = derive_seed(self._seed, self._seat.machine) if is_own else self._seed
+        seed_process(seed, keeps_generators=self.streams.keeps_generators)
         loaders = Loaders(
             self._seat,
             self._sources,
@@ -123,8 +131,8 @@ class RankData:
         with CommonState(self.streams, derive_seed(self._seed, self.controller.counter.current_step, number)):
             return load_batch(loader, current.order.wholes[number], collator, in_worker=in_worker)
 
-    def number_of(self, loader: DataLoader[Any]) -> int:
-        return self._sources.of(loader).number
+    def source_of(self, loader: DataLoader[Any]) -> Source:
+        return self._sources.of(loader)
 
     def name_training(self, loader: object) -> None:
         if isinstance(loader, DataLoader):
@@ -197,6 +205,8 @@ class RankData:
             if (current := self.progress.leading) is not None and self.streams.may_keep_orders:
                 # The script's generator gives the machines different orders, so the rest follows from the seed.
                 current.order.redraw(None)
+                if current.order.draws:
+                    current.order.repeat({})
 
     def describe(self) -> DataState:
         """Return what the machines compare and count."""

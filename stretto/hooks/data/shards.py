@@ -5,12 +5,13 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice, repeat
 from numbers import Integral
 from typing import Any, Final
+from weakref import WeakMethod
 
 import torch
 from torch.utils.data import BatchSampler, DistributedSampler, Sampler
@@ -20,12 +21,16 @@ from ..shared.unrecorded import unrecorded
 from ..step.controller import StepController
 from .backlog import MAX_SAMPLES
 from .digests import HEAD, digest, length_of, summarize
+from .draws import Drawer
+from .generators import GENERATORS, encode
 from .interleaving import Interleaving
 from .orders import Cursor, Order
 from .random_streams import CommonState, RandomStreams, is_main_thread
 
 _STATE_METHODS: Final = ("state_dict", "load_state_dict", "update_state_dict")
 _POSITION: Final = "stretto_position"
+_MAX_DRAWS: Final = 32
+"""Each sync point describes those of the present pass."""
 _WHOLE: Final = Interleaving(0, [1])
 
 
@@ -218,6 +223,7 @@ class _SampleShard:
         streams = self.seat.streams
         seed = self.order.take_seed()
         is_kept = streams.keeps_orders and is_main_thread() and (self.order.seeds is not None or streams.demands_orders)
+        is_kept |= streams.are_untouched
         state = torch.get_rng_state() if is_kept else None
         with nullcontext() if is_kept else CommonState(streams, seed):
             indices = iter(self.sampler)
@@ -227,7 +233,8 @@ class _SampleShard:
         self.order.drawn_from = state if uses_global_generator else None
         self.order.digest = digest(len(self.sampler), summarize(head))
         first: Sequence[Any] = head
-        if len(self.sampler) <= MAX_SAMPLES and _is_permutation(self.sampler, head):
+        may_read_ahead = uses_global_generator or not streams.are_untouched
+        if len(self.sampler) <= MAX_SAMPLES and _is_permutation(self.sampler, head) and may_read_ahead:
             # (RandomSampler draws again when it is asked for one index more, which must not happen any earlier)
             first = self.order.arrange([*head, *islice(indices, len(self.sampler) - len(head))])
             if uses_global_generator and not self.seat.has_shard:
@@ -303,16 +310,61 @@ class ShardIterator:
         self._interleaving = seat.interleaving
         self._order = order
         self._check = check
-        self._common = CommonState(seat.streams, order.peek_seed())
+        self._streams = seat.streams
+        self._start = start
         self._fills = seat.fills
+        self._begin(order.peek_seed(), {})
+        if not seat.has_shard and not self._position:
+            order.repeat = _weakly(self._repeat)
+
+    def _begin(self, seed: int, draws: dict[int, dict[str, str]], *, may_keep: bool = True) -> None:
+        self._common = CommonState(self._streams, seed)
+        self._drawer = Drawer() if may_keep else None
+        self._order.draws = draws
         self._head: list[object] = []
-        with self._common:
-            self.inner: Any = start()
+        self._position = -1
+        with self._drawing():
+            self.inner: Any = self._start()
         self._position = restored_batches(self.inner)
         delegate_state(self, self.inner)
         if hasattr(self.inner, "load_state_dict") and not self._interleaving.are_equal:
             self.state_dict = self._save
             self.load_state_dict = self._load
+
+    @contextmanager
+    def _drawing(self) -> Iterator[None]:
+        """Once the steps are divided, the common stream continues where this pass has left the script's generators."""
+        if self._drawer is not None and self._streams.are_untouched:
+            position = self._position
+            before = GENERATORS.peek()
+            with self._streams.reading_untouched():
+                yield
+            self._keep_draws(position, before, self._drawer.find_needed(before, GENERATORS.peek()))
+            return
+        if self._drawer is not None:
+            self._common.continue_from(self._drawer.latest)
+            self._drawer = None
+        elif self._position in self._order.draws:
+            self._common.continue_from(self._order.draws[self._position])
+        with self._common:
+            yield
+
+    def _keep_draws(self, position: int, before: dict[str, Any], names: list[str]) -> None:
+        self._streams.note_loader()
+        order = self._order
+        if names and len(order.draws) == _MAX_DRAWS:
+            order.has_all_draws = False
+        elif names:
+            order.draws = order.draws | {position: {name: encode(before[name]) for name in names}}
+
+    @unrecorded
+    def _repeat(self, draws: dict[int, dict[str, str]]) -> None:
+        reached = self._position
+        self._order.digest = None
+        self._begin(self._order.seed or 0, draws, may_keep=False)
+        for _ in range(reached):
+            with suppress(StopIteration):
+                self._read()
 
     def _save(self) -> dict[str, Any]:
         return {**self.inner.state_dict(), _POSITION: self._position}
@@ -328,10 +380,13 @@ class ShardIterator:
     def __next__(self) -> Any:
         if not self._head:  # not in __init__, because loaders also make iterators that they never use
             self._order.take_seed()
+        return self._read()
+
+    def _read(self) -> Any:
         place = self._interleaving.count(self._position)
         own = []
         others = []
-        with self._common:
+        with self._drawing():
             for batch in islice(self.inner, self._interleaving.end(place) - self._position):
                 if self._position == self._interleaving.position(place):
                     own = [batch]
@@ -366,6 +421,17 @@ class StreamShard(ShardIterator):
     @unrecorded
     def __next__(self) -> Any:
         return self._order.cursor.take(super().__next__)
+
+
+def _weakly(method: Callable[[Any], None]) -> Callable[[Any], None]:
+    """The workers of a stream end when the script drops its iterator."""
+    find = WeakMethod(method)
+
+    def call(argument: Any) -> None:
+        if (living := find()) is not None:
+            living(argument)
+
+    return call
 
 
 def restored_batches(iterator: object) -> int:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import json
 import random
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -17,24 +18,37 @@ from ..shared.devices import accelerator_in_use
 from ..shared.generator_states import USED_DEVICES
 from ..shared.optional_numpy import HAS_NUMPY, np
 from ..shared.reasons import Cause, because
-from .loop_draws import Gap, LoopDraws
+from ..shared.torch_internals import find_rank
+from .draws import Draws, Place
+from .generators import GENERATORS, encode, to_bytes
+from .loop_draws import LoopDraws
+from .orders import Order
 from .passes import DataProgress, Pass
 from .shards import Seat
 
 
 class ShuffleState:
-    """Describes the shuffle of shared steps as JSON, or replaces it with the leader's of the same step."""
+    """Describes the shuffle of shared steps as JSON, or replaces it with the leader's of the same step.
+
+    Attributes:
+        on_lack: gets the name of what cannot be restored.
+    """
 
     def __init__(self, seat: Seat, progress: DataProgress) -> None:
         self._streams = seat.streams
         self._training = seat.controller.training
         self._progress = progress
-        self.draws = LoopDraws(seat, progress)
+        self.kept = Draws()
+        self.draws = LoopDraws(seat, self.kept)
+        self.on_lack: Callable[[str], None] = self.note_lack
+
+    def note_lack(self, name: str) -> None:
+        self._training.note_deviation(because(Cause.LACKS_STATE, name))
 
     def describe(self) -> str:
         if not self._streams.may_keep_orders:
             return ""
-        state: dict[str, Any] = {"keeps_orders": self._streams.keeps_orders}
+        state: dict[str, Any] = {"keeps_orders": self._streams.keeps_orders, "rank": find_rank()}
         if self._streams.keeps_orders or self._streams.keeps_all:
             state["torch"] = _to_text(torch.get_rng_state())
         if self._streams.keeps_all:
@@ -43,30 +57,27 @@ class ShuffleState:
             if kind := accelerator_in_use():
                 state[kind] = " ".join(_to_text(device.get_rng_state()) for device in USED_DEVICES.list_generators())
         if (current := self._progress.leading) is not None and current.order.seed is not None:
-            state["seed"] = current.order.seed
-            if current.order.drawn_from is not None:
-                state["drawn_from"] = _to_text(current.order.drawn_from)
+            state |= _describe_order(current.order)
         if self._training.is_undivided:
             state["passes"] = [(loader, step, _to_text(x)) for loader, (step, x) in self._streams.passes.items()]
-            gaps = self.draws.gaps.items()
-            state["gaps"] = {key: (gap.step, gap.number, [*map(_to_text, gap.states)]) for key, gap in gaps}
-            state["lacks_gaps"] = self.draws.is_incomplete
         return json.dumps(state, default=lambda array: array.tolist())
 
     def foresee(self, leading: str) -> None:
         """Call it when the state has come, which the script adopts only after its replay."""
-        state = json.loads(leading or "{}")
-        saved = state.get("gaps", {}).items()
-        gaps = {key: Gap(step, number, [*map(_from_text, texts)]) for key, (step, number, texts) in saved}
-        self.draws.foresee(gaps, is_incomplete=state.get("lacks_gaps", False))
+        state = _read(leading)
+        for step, number, texts in state.get("gaps", {}).values():  # (of a save of version 0.4)
+            names = ["cpu", *(f"device {device}" for device in range(len(texts) - 1))]
+            self.kept.add(Place(0, step, number, 0), "", dict(zip(names, map(_to_state, texts), strict=True)))
+        if (self.draws.is_incomplete or state.get("lacks_gaps")) and self._progress.leading is None:
+            self.on_lack("the random order of its samples")
         passes = state.get("passes", ())
         later = [one for one in passes if one[1] > self._streams.passes.get(one[0], (-1, None))[0]]
         self._streams.saved_passes = {loader: (step, _from_text(text)) for loader, step, text in later}
 
     def adopt(self, leading: str) -> None:
-        if not leading:
+        if not (state := _read(leading)):
             return
-        state = json.loads(leading)
+        state = {key: x for key, x in state.items() if not GENERATORS.is_of_thread("cpu" if key == "torch" else key)}
         of_cpu = _from_text(state["torch"]) if "torch" in state else None
         self._streams.adopt(of_cpu, keeps_orders=state["keeps_orders"])
         if "python" in state:
@@ -80,6 +91,8 @@ class ShuffleState:
         if (current := self._progress.leading) is not None and "seed" in state:
             self.adopt_seed(state["seed"])
             self._reorder(current, _from_text(state["drawn_from"]) if "drawn_from" in state else None)
+            if "draws" in state and not (self._streams.are_untouched and self._training.is_alone):
+                self._repeat(current, state)
 
     def adopt_seed(self, seed: int | None) -> bool:
         """Give a resumed script the run's orders from the next epoch on. Return whether it had other orders."""
@@ -96,12 +109,48 @@ class ShuffleState:
         order = current.order
         before = order.digest
         order.redraw(drawn_from)
-        if order.digest != before and order.cursor.read > current.discarded + current.drawn:
-            self._training.note_deviation(because(Cause.LACKS_STATE, "the batches that its loader had read ahead"))
+        if order.digest != before:
+            self._check_read_ahead(current)
+
+    def _repeat(self, current: Pass, state: dict[str, Any]) -> None:
+        """The leader may have begun this pass with untouched generators."""
+        order = current.order
+        leading = Order(draws={int(position): states for position, states in state["draws"].items()})
+        has_same_start = state["first_batch"] == order.first_batch
+        if leading.draws == order.draws or (has_same_start and not (leading.is_interleaved or order.is_interleaved)):
+            return
+        order.repeat(leading.draws)
+        if not (state["has_all_draws"] and state["first_batch"] == order.first_batch):
+            self.on_lack("the random order of its samples")
+        else:
+            self._check_read_ahead(current)
+
+    def _check_read_ahead(self, current: Pass) -> None:
+        if current.order.cursor.read > current.discarded + current.drawn:
+            self.on_lack("the batches that its loader had read ahead")
+
+
+def _describe_order(order: Order) -> dict[str, Any]:
+    state: dict[str, Any] = {"seed": order.seed}
+    if order.drawn_from is not None:
+        state["drawn_from"] = _to_text(order.drawn_from)
+    if order.first_batch:
+        state |= {"first_batch": order.first_batch, "draws": order.draws, "has_all_draws": order.has_all_draws}
+    return state
+
+
+def _read(leading: str) -> dict[str, Any]:
+    """The other ranks of a replica have no use for the generators of the first one."""
+    state: dict[str, Any] = json.loads(leading or "{}")
+    return state if state.get("rank", find_rank()) == find_rank() else {}
+
+
+def _to_state(text: str) -> str:
+    return encode(base64.b64decode(text))
 
 
 def _to_text(state: torch.Tensor) -> str:
-    return base64.b64encode(bytes(state.tolist())).decode()
+    return base64.b64encode(to_bytes(state)).decode()
 
 
 def _from_text(text: str) -> torch.Tensor:

@@ -20,17 +20,26 @@ class Entropy:
     Attributes:
         count: how many it has given out.
         generators: the first ones that ``default_rng()`` has returned, while it ``is_collecting``.
+        has_python_seed: whether the script has called ``random.seed()`` with one before it imported torch.
     """
 
     def __init__(self) -> None:
         self.count = 0
         self.generators: list[Any] = []
         self.is_collecting = True
+        self.has_python_seed = False
 
     def install(self, seed: int) -> None:
         self._seed = seed
         self._pid = os.getpid()
         when_imported("numpy.random", self._patch)
+        seed_python = random.seed
+        replace(random, "seed", self._seed_python)
+        when_imported("torch", lambda _: setattr(random, "seed", seed_python))
+
+    def _seed_python(self, original: Function, /, a: Any = None, version: int = 2) -> None:
+        self.has_python_seed = a is not None
+        original(a, version)
 
     def _patch(self, module: ModuleType) -> None:
         replace(module.bit_generator, "randbits", self._draw)

@@ -121,7 +121,7 @@ class SkippedBatches:
 
     def _construct(self, proceed: Function, iterator: Any, loader: Any) -> None:
         proceed(iterator, loader)
-        if isinstance(loader, DataLoader) and not self._data.streams.common_is_active:  # (not those of probes)
+        if isinstance(loader, DataLoader) and not self._data.streams.is_inside_data:  # (not those of probes)
             self._loaders[iterator] = ref(loader)
 
     def _find(self, iterator: Any) -> _Loaded | None:

@@ -26,6 +26,8 @@ class RunConfig(Struct, kw_only=True):
         has_given_shares: whether ``--share`` has set them.
         fills_shares: whether equal shares get the same number of batches. In earlier releases, they did not.
         keeps_shuffle: whether shared steps keep the script's shuffle. In earlier releases, that needed an option.
+        keeps_generators: whether a machine that trains alone leaves the script's generators as they are. In earlier
+            releases, an endless loader, a stream and the script's own sampler got other ones.
         is_accelerate_plain: whether a loop around Accelerate in a single process is a plain loop. In earlier releases,
             it got only its machine's micro-batches, and their records have only those.
         division: empty until the scripts have shown what ``--divide`` means for them.
@@ -44,6 +46,7 @@ class RunConfig(Struct, kw_only=True):
     has_given_shares: bool = False
     fills_shares: bool = False
     keeps_shuffle: bool = True
+    keeps_generators: bool = True
     is_accelerate_plain: bool = True
     division: str = ""
     shape: str = ""

@@ -20,6 +20,7 @@ def settings_for(
         has_given_shares=config.has_given_shares,
         fills_shares=config.fills_shares,
         keeps_shuffle=config.keeps_shuffle,
+        keeps_generators=config.keeps_generators,
         is_accelerate_plain=config.is_accelerate_plain,
         options=config.options,
         address=address,

@@ -32,6 +32,7 @@ class SavedConfig(Struct):
     has_given_shares: bool = False
     fills_shares: bool = False
     keeps_shuffle: bool = False
+    keeps_generators: bool = False
     is_accelerate_plain: bool = False
     division: str = ""
     shape: str = ""

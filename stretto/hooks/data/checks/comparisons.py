@@ -79,10 +79,12 @@ class Comparisons:
             for index, (split, order) in enumerate(loaders):
                 when = f"epoch {epoch + 1}" + (f" (training loader {index + 1})" if index else "")
                 found |= {f"the {what} of the training data in {when}": one for what, one in split.items()}
-                if order.drawn_from is None:
+                if order.drawn_from is None and not order.draws:
                     found[f"the order of {when}"] = order.digest
                 else:  # The run repairs orders that differ only because one script has drawn more numbers.
                     found[f"the seed of the order of {when}"] = digest(order.seed)
+                if order.draws and not order.is_interleaved:
+                    found[f"the order of {when}, after batch {order.first_batch},"] = order.digest
                 found |= {f"batch {at}, read by a thread in {when},": one for at, one in order.later_digests.items()}
         return {phrase: value for phrase, value in found.items() if value is not None}
 

@@ -6,7 +6,7 @@ import random
 import zlib
 from collections import deque
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, is_dataclass
 from itertools import islice, pairwise
 from typing import Any, Final, NamedTuple
@@ -18,7 +18,9 @@ from ...intercept.entropy import ENTROPY
 from ...messages.data import Measure
 from ...shared.counters import read_counters
 from ...shared.optional_numpy import HAS_NUMPY, np
+from ..generators import keeping
 from ..random_streams import CommonState, RandomStreams, seed_globally
+from .traces import Traces
 
 _SAMPLES: Final = 12
 _FIELDS: Final = 8
@@ -62,8 +64,12 @@ def probe(loader: DataLoader[Any], streams: RandomStreams, *, is_alone: bool = F
     indices = sorted({size * (2 * at + 1) // (2 * _SAMPLES) for at in range(_SAMPLES)})
     containers = [] if loader.num_workers else list(_containers(loader.dataset))
     states = [x.bit_generator.state for x in ENTROPY.generators] if is_alone else []
-    with CommonState(streams, 0), _refilling(containers), _keeping_generators(containers):
-        read = list(_reader(loader, indices, states))
+    traces = Traces(loader.dataset if streams.keeps_generators and not loader.num_workers else None)
+    with CommonState(streams, 0), _refilling(containers), _keeping_generators(containers), traces.removed():
+        reader = iter(_reader(loader, indices, states))
+        read = list(islice(reader, len(indices) + 1))
+        traces.note_counters()
+        read += reader
     first = read[1 : len(indices) + 1]
     second = read[len(indices) + 2 :]
     pairs = [(one.fields, other.fields) for one, other in zip(first, second, strict=True)]
@@ -78,19 +84,11 @@ def probe(loader: DataLoader[Any], streams: RandomStreams, *, is_alone: bool = F
     return Probed(samples, repeats and not counts and differ, counts or not repeats)
 
 
-@contextmanager
-def _keeping_generators(containers: list[Any]) -> Iterator[None]:
+def _keeping_generators(containers: list[Any]) -> AbstractContextManager[None]:
     """Afterward, those of ``default_rng()`` and those in these containers are as before."""
-    stateful: Any = (torch.Generator, *((np.random.RandomState,) if HAS_NUMPY else ()))
-    with ExitStack() as undo:
-        for x in ENTROPY.generators:
-            undo.callback(setattr, x.bit_generator, "state", x.bit_generator.state)
-        for x in (x for one in containers if isinstance(one, dict) for x in islice(one.values(), _ATTRIBUTES)):
-            if type(x) is random.Random:
-                undo.callback(x.setstate, x.getstate())
-            elif isinstance(x, stateful):
-                undo.callback(x.set_state, x.get_state())
-        yield
+    kinds = (random.Random, torch.Generator, *((np.random.RandomState,) if HAS_NUMPY else ()))
+    values = (x for one in containers if isinstance(one, dict) for x in islice(one.values(), _ATTRIBUTES))
+    return keeping([*ENTROPY.generators, *(x for x in values if type(x) in kinds)])
 
 
 def tells_apart(samples: dict[int, dict[str, Measure]]) -> bool:
