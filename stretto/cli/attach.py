@@ -49,5 +49,5 @@ def attach(
     if found.is_invited:
         sys.exit(invited.attach(found, display))
     code = _runs_on_hosts.follow(found, display, ssh)
-    on_hosts.finish(found.name, ssh, fetch_to)
+    on_hosts.finish(found, ssh, fetch_to, has_finished=not code)
     sys.exit(code)

@@ -562,7 +562,7 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
         return _return_to(former, launch, given)
     if former is not None and former.outcome is not None and on_hosts.is_awaited(former, launch):
         say(f"{former.display_name} {launcher.describe_outcome(former)}")
-        if on_hosts.finish(former.name, given["ssh"], given["fetch_to"]):
+        if on_hosts.finish(former, given["ssh"], given["fetch_to"], has_finished=False):
             say("nothing was trained now, since this command had finished before. To train again, repeat it")
             return former.outcome.exit_code
     if given["resume"]:
@@ -678,7 +678,7 @@ def _follow(run: Run, given: dict[str, Any], *, is_new: bool) -> int:
     display = _make_display(given)
     display.say(Detail(_describe_risk(run, is_attached=True)))
     code = _runs_on_hosts.follow(run, display, given["ssh"], is_new=is_new)
-    on_hosts.finish(run.name, given["ssh"], given["fetch_to"])
+    on_hosts.finish(run, given["ssh"], given["fetch_to"], has_finished=not code)
     if (outcome := (RunFolder(run.name, None).load() or run).outcome) is not None and outcome.changed:
         raise OtherTraining(launch_of(run), outcome.changed, code)
     return code

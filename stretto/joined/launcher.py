@@ -109,6 +109,7 @@ def make_job(launch: Launch, options: LaunchOptions) -> Job:
         arguments=arguments,
         command=launch.command,
         resumes=launch.resumes,
+        has_bucket=bool(launch.bucket or launch.former_buckets),
         link="tcp",
         options=options,
     )

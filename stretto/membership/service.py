@@ -313,7 +313,7 @@ class MembershipService:
         if standing.state == "outside":
             self._callbacks.on_outside(self._machine.view)
         if folder is not None:
-            save_standing(folder, self._machine.participant.label, standing)
+            save_standing(folder, self._machine.participant.label, replace(standing, voters=self._machine.voter_labels))
 
     async def _watch_given_up(self, folder: Path) -> None:
         """Tells the state machine which processes the launcher has given up."""

@@ -24,11 +24,13 @@ _GATEWAYS: Final = "gateways"
 class Standing(msgspec.Struct, frozen=True):
     """Whether a process is a ``member`` of view number ``view``, is ``outside`` of it, or has ``left`` the run.
 
-    A member is ``blocked`` if it leads, and cannot have the next view decided.
+    A member is ``blocked`` if it leads, and cannot have the next view decided. ``voters`` are the labels of those who
+    decide on that one.
     """
 
     state: Literal["member", "blocked", "outside", "left"]
     view: int
+    voters: tuple[int, ...] = ()
 
 
 def save_standing(folder: Path, label: int, standing: Standing | None) -> None:

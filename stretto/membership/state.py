@@ -157,6 +157,10 @@ class MembershipState:
         return Standing("blocked" if self._is_stuck else "member", self.view.number)
 
     @property
+    def voter_labels(self) -> tuple[int, ...]:
+        return tuple(map(self._label, self.view.voters))
+
+    @property
     def _is_stuck(self) -> bool:
         """Whether the proposal of this process has been undecided for a while."""
         return self._proposal is not None and self._stuck_delay > STUCK_DELAY

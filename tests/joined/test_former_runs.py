@@ -18,11 +18,12 @@ from stretto.cli import main
 from stretto.errors import DataError, UsageError
 from stretto.joined.backup.store import BackupStore
 from stretto.joined.backup.upkeep import BucketUpkeep
+from stretto.joined.files.output_files import list_files
 from stretto.joined.hosts.invitation import VARIABLE, Invitation
 from stretto.joined.hosts.terminal import Terminal
 from stretto.joined.hosts.unfinished import describe_resuming, needs_resume
-from stretto.joined.launcher import launch_of
-from stretto.joined.result.records import Holding, Ticket, save_holding, save_ticket
+from stretto.joined.launcher import launch_of, make_job
+from stretto.joined.result.records import Holding, Ticket, digest_listing, save_holding, save_ticket
 from stretto.launch.display import Display
 from stretto.launch.hosts import launcher, remote
 from stretto.launch.hosts.client import Contact
@@ -191,21 +192,39 @@ def test_a_restarted_first_machine_does_not_succeed_without_the_result(join, inv
         ("--output=out", "nothing", DataError.exit_code, "the result is on machine-1. This machine got no copy"),
         ("--output=out", "the end", DataError.exit_code, "the result is on machine-1. This machine got no copy"),
         ("--output=out", "the copy", 0, ""),
-        ("", "nothing", 0, "the result is on machine-1"),
+        ("--output=out", "a part", DataError.exit_code, "out lacks 'best'"),
+        ("--output=out", "a shared folder", 0, "the result is on machine-1"),
+        ("", "nothing", DataError.exit_code, "the result is on machine-1. This machine got no copy"),
         ("", "the end", 0, ""),
     ],
 )
 def test_a_first_machine_that_has_missed_the_end_says_where_the_result_is(join, options, reached, code, ending):
     join(f"--machines=2 {options} -- sh")
     folder = RunFolder("run-0", 0)
-    folder.save(replace(folder.load(), outcome=Outcome(kind="finished", exit_code=0, wall=0, first_host=1)))
-    if reached != "nothing":
+    Path("out").mkdir()
+    Path("out/model").write_text("final")
+    files = digest_listing(list_files(Path("out")))
+    folder.save(
+        replace(folder.load(), outcome=Outcome(kind="finished", exit_code=0, wall=0, first_host=1, files=files))
+    )
+    if reached != "a shared folder":
+        Path("out/model").write_text("out of date")
+    if reached in ("the end", "the copy", "a part"):
         save_holding(folder, Holding())
-    if reached == "the copy":
-        save_ticket("run-0", Ticket(fetched={}))
+    if reached in ("the copy", "a part"):
+        save_ticket("run-0", Ticket(fetched={}, missing=frozenset([b"best"] * (reached == "a part"))))
     lines = []
     assert FOLLOW(Terminal(folder, 0, Display(lambda line, _: lines.append(line)))) == code
     assert [ending in line for line in lines] == [True] * bool(ending)
+
+
+@pytest.mark.parametrize(("is_delivered", "code"), [(True, 0), (False, DataError.exit_code)])
+def test_a_helper_without_the_result_succeeds_only_if_the_first_machine_has_got_it(join, is_delivered, code):
+    join("--machines=3 --output=out -- sh")
+    run = (folder := RunFolder("run-0", 0)).load()
+    outcome = Outcome(kind="finished", exit_code=0, wall=0, first_host=1, is_delivered=is_delivered)
+    folder.save(replace(run, outcome=outcome, job=make_job(replace(launch_of(run), is_home=False), run.job.options)))
+    assert FOLLOW(Terminal(folder, 0, Display(lambda *_: None))) == code
 
 
 def test_a_first_machine_takes_the_variable_that_was_made_for_its_address(join, invitation, monkeypatch):

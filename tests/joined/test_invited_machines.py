@@ -99,17 +99,34 @@ def test_the_same_command_returns_after_a_crash_and_starts_anew_after_ctrl_c(joi
     assert run.invitation not in join(*options, until="stretto://")[1].read_text()
 
 
-@pytest.mark.proof
-def test_a_machine_that_waits_for_an_interrupted_run_follows_its_invitation_to_a_new_one(join, ask):
+def interrupt_run(join, ask):
+    """Return the invitation, and the folders of two machines that have lost power after their run had begun."""
     invitation = ask("invite", "--machines=3", f"--address=127.0.0.1:{free_port()}")
     started = join(invitation, "--machine=0", until="the first machine"), join(invitation, until="has joined")
     wait_until(lambda: sum(bool(folder.read_note("pid")) for folder in folders()) == 2)
     cut_power()
     assert all(process.wait(60) for process, _ in started)
-    first, second = folders()
+    for folder in folders():
+        folder.save(replace(run := folder.load(), attempt=replace(run.attempt, first=0)))
+    return invitation, *folders()
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)], ids=str)
+def test_a_first_machine_without_its_disk_takes_its_place_in_the_interrupted_run(join, ask, order):
+    invitation, first, second = interrupt_run(join, ask)
     shutil.rmtree(first.path)
-    second.save(replace(run := second.load(), attempt=replace(run.attempt, first=0)))
-    _, said = join(invitation, until="returns to")
+    for index in order:
+        join(invitation, f"--machine={index}", until=("the first machine", "returns to")[index])
+    wait_until(lambda: first.is_running and second.load().index_of(first.read_note("identity")) == 0)
+    assert [run.name for run in known_runs()] == [second.name]
+
+
+@pytest.mark.proof
+def test_a_machine_that_waits_for_an_interrupted_run_follows_a_first_machine_that_has_begun_anew(join, ask):
+    invitation, first, second = interrupt_run(join, ask)
+    first.write_note("exit", str(128 + signal.SIGINT))
+    _, said = join(invitation, "--machine=1", until="returns to")
     join(invitation, "--machine=0", until="the first machine")
-    wait_until(lambda: sum(bool(one.read_note("pid")) for one in folders() if run.name not in str(one.path)) == 2)
+    wait_until(lambda: sum(bool(one.read_note("pid")) for one in folders() if one.name != second.name) == 2)
     assert "this one leaves its earlier start" in said.read_text()

@@ -230,7 +230,8 @@ def test_a_file_that_has_not_come_home_is_kept_from_the_next_run(world):
     (world.out("a") / "best").write_text("only here")
     world.finish()
     world.down.add("a")
-    assert "the copy lacks 'best'" in world.type("attach").said
+    attached = world.type("attach")
+    assert "the copy lacks 'best'" in attached.said and attached.code == DataError.exit_code
     world.down.clear()
     world.join("--detach")
     assert [".stretto-replaced" in path.parts for path in world.root.rglob("best")] == [True]

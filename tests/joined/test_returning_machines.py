@@ -111,8 +111,21 @@ def test_the_second_machine_trains_on_when_the_first_is_back_without_its_votes(m
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("lost", ["a", "ab"])
-def test_the_second_host_continues_when_ssh_finds_the_first_without_its_files(lost, tmp_path):
+def test_a_spare_succeeds_since_the_first_machine_has_the_result(machines, tmp_path):
+    (tmp_path / "has-failed").touch()
+    saving = "; import os; os.makedirs('out', exist_ok=True); torch.save(model.state_dict(), 'out/model.pt')"
+    command = "--output=out", "--", sys.executable, "-c", SCRIPT.rstrip() + saving
+    first, second = machines
+    port = free_port()
+    jobs = [first.start("join", "--machines=2", f"--port={port}", f"--address=127.0.0.1:{port}", *command)]
+    jobs.append(second.start("join", first.read_invitation(), *command))
+    assert [job.wait(PATIENCE) for job in jobs] == [0, 0] and (first.disk / "out/model.pt").exists()
+    assert sum((machine.disk / "weight").exists() for machine in machines) == 1
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize(("lost", "emptied"), [("a", ["a"]), ("ab", ["a"]), ("ab", ["a", "laptop"])], ids=str)
+def test_the_second_host_continues_when_ssh_finds_the_first_without_its_files(lost, emptied, tmp_path):
     with open_lab(tmp_path, "ab") as lab:
         (lab.hosts.work("laptop") / "train.py").write_text(SCRIPT)
         options = "--hosts=a,b", "--folder=~/work", "--copy", "--share=1,1", "--detach"
@@ -121,7 +134,10 @@ def test_the_second_host_continues_when_ssh_finds_the_first_without_its_files(lo
         wait_until(lambda: any((tmp_path / "b/.local/state").rglob(RunFolder("", 1).saved_state.name)), PATIENCE)
         for name in lost:
             lab.hosts.power_off(name)
-        shutil.rmtree(tmp_path / "a/.local/state")
+        for name in emptied:
+            shutil.rmtree(tmp_path / name / ".local/state")
+        if lost == "ab":
+            (lab.hosts.work("a") / "train.py").unlink()
         for name in ("laptop", *"ab"):
             (tmp_path / name / "has-failed").touch()
         for name in lost:

@@ -51,7 +51,7 @@ from stretto.launch.agent_process import RestartPolicy
 from stretto.launch.cluster_file import DEFAULT_PORT
 from stretto.launch.display import Display
 from stretto.launch.hosts import peers
-from stretto.launch.hosts.admission import Admission, Application, vacant_place
+from stretto.launch.hosts.admission import Admission, Application, gives_way, take_first_place, vacant_place
 from stretto.launch.hosts.launcher import RECENT_BYTES, collect_signals, new_name
 from stretto.launch.hosts.remote import PORTS
 from stretto.launch.hosts.run import NOT_BEGUN, Attempt, Host, Run
@@ -140,6 +140,11 @@ def take_part(request: Request, display: Display) -> int:
     while True:
         with ExitStack() as claims:
             former = _claim_former_place(request, claims)
+            offer = None
+            if former is not None and _has_given_way(former):
+                offer = former.folder.offer
+                former.folder.remove()
+                former = _claim_former_place(request, claims)
             if former is not None and former.folder.is_running and not former.folder.read_note("exit"):
                 say(f"{former.run.display_name} is running on this machine already; this is its output")
                 return _follow(former.folder, -RECENT_BYTES, display)
@@ -156,15 +161,19 @@ def take_part(request: Request, display: Display) -> int:
                 return 0
             if missing:
                 say(missing)
-            place = _choose_alone(request, former) if request.is_alone else _choose_place(request, former)
-            place = place or _continue_or_begin(request, former, claims)
+            place = _choose(request, former, claims) if offer is None else _take_offer(request, offer)
             try:
                 return _check_training(place, _run(place, claims, display, request))
             except ScriptFailed:
                 if _has_place(place.folder.load() or place.run, place) and not place.folder.read_note("successor"):
                     raise
-        if request.invitation is None:
+        if request.invitation is None and not _has_given_way(place):
             raise UsageError("the run went on without this machine; stretto invite on a member prints a line to join")
+
+
+def _has_given_way(place: _Place) -> bool:
+    """Return whether this machine has left a run before it began, for another one of its invitation."""
+    return not (place.folder.load() or place.run).has_begun and bool(place.folder.read_note("successor"))
 
 
 def _check_training(place: _Place, code: int) -> int:
@@ -253,6 +262,11 @@ def _is_meant(place: _Place, request: Request) -> bool:
     return place.index == 0 and is_same_training(launch_of(place.run), request.launch)
 
 
+def _choose(request: Request, former: _Place | None, claims: ExitStack) -> _Place:
+    place = _choose_alone(request, former) if request.is_alone else _choose_place(request, former)
+    return place or _continue_or_begin(request, former, claims)
+
+
 def _choose_alone(request: Request, former: _Place | None) -> _Place | None:
     """Machines that were added may have trained on, so such a run has the rules of several machines."""
     if former is not None and former.run.size > 1 and _can_return(request, former):
@@ -282,7 +296,8 @@ def _keep_invitation(request: Request, place: _Place, former: _Place | None) -> 
     """The machines that have come for a run which was another training wait with its invitation."""
     if request.invitation or former is None or launch_of(former.run).options.seed not in request.launch.rejected:
         return place
-    return _Place(replace(place.run, invitation=former.run.invitation), place.index)
+    run = replace(place.run, invitation=former.run.invitation, supersedes=former.run.supersedes | {former.run.name})
+    return _Place(run, place.index)
 
 
 def _succeed(request: Request, former: Former, launch: Launch, claims: ExitStack) -> _Place | None:
@@ -320,6 +335,9 @@ def _choose_place(request: Request, former: _Place | None) -> _Place | None:
     can_return = former is not None and _can_return(request, former) and not _needs_successor(request, former)
     if request.invitation is not None:
         answer = _find_run(request.invitation, waits=not can_return and request.index != 0)
+        if answer is not None and former is not None and can_return and _prevails(request, former.run, answer[1].run):
+            routes = former.run.routes | {answer[1].sender: answer[0]}
+            return _return_to(request, _Place(replace(former.run, routes=routes), former.index))
         if answer is not None:
             return _enter(request, former, *answer)
     if former is not None and request.resumes and (later := unfinished.find_later_start(former.run, request.launch)):
@@ -342,6 +360,12 @@ def _choose_place(request: Request, former: _Place | None) -> _Place | None:
     if former is not None and request.resumes:
         return _begin(request, resuming(former.run, request.launch), former.run)
     return None
+
+
+def _prevails(request: Request, interrupted: Run, found: Run) -> bool:
+    """Return whether this machine keeps its run, although its invitation leads to a new one."""
+    is_unchanged = interrupted.job.command == request.launch.command and not changed_files(interrupted.files)
+    return gives_way(found, interrupted) and (request.resumes or is_unchanged)
 
 
 def _find_run(invitation: Invitation, *, waits: bool) -> tuple[str, Admission] | None:
@@ -376,14 +400,15 @@ def _begin(request: Request, launch: Launch, resumed: Run | None = None) -> _Pla
     _check_output(launch, 0, launch.resumes)
     job = make_job(launch, request.options)
     given = request.invitation
-    named = tuple(given.addresses.split(",")) if given else ()
-    usual = None if request.is_alone and not request.outer else DEFAULT_PORT
-    port = request.port or (addresses.split(named[0])[1] if named else usual)
-    host = replace(_this_host(port, request.outer or named), is_hub=True)
+    host = _first_host(request)
+    secret = given.secret if given else resumed.invitation if resumed else _choose_secret(host, launch)
     run = Run(
         name=new_name(job),
         secret=new_secret(),
-        invitation=given.secret if given else resumed.invitation if resumed else _choose_secret(host, launch),
+        invitation=secret,
+        supersedes=frozenset(
+            one.name for one in known_runs() if one.invitation == secret and 0 in host_folders(one.name)
+        ),
         ssh="",
         job=job,
         files=resumed.files if resumed else checksums_of_command(job.command),
@@ -391,6 +416,32 @@ def _begin(request: Request, launch: Launch, resumed: Run | None = None) -> _Pla
         attempt=Attempt(first=NOT_BEGUN, founders=(), size=0, restarts=RestartPolicy(launch.restarts)),
     )
     return _Place(run, 0)
+
+
+def _first_host(request: Request) -> Host:
+    named = tuple(request.invitation.addresses.split(",")) if request.invitation else ()
+    usual = None if request.is_alone and not request.outer else DEFAULT_PORT
+    port = request.port or (addresses.split(named[0])[1] if named else usual)
+    return replace(_this_host(port, request.outer or named), is_hub=True)
+
+
+def _take_offer(request: Request, offer: Run) -> _Place:
+    """Return the place of a first machine that has lost its disk, in the run that the others have brought back."""
+    _check_fits(request, offer)
+    run = _with_own_job(take_first_place(offer, _first_host(request)), request, is_home=True)
+    _check_output(launch_of(run), 0, (run.name, *run.job.resumes))
+    return _Place(replace(run, files=checksums_of_command(run.job.command)), 0)
+
+
+def _check_fits(request: Request, run: Run) -> None:
+    if not run.is_called(request.run_name):
+        raise UsageError(
+            f"--resume-from: the machines of this invitation train {run.display_name}; stop that run first"
+        )
+    if request.chooses_options:
+        check_options(run, request.launch)
+    if request.launch.output and not launch_of(run).output:
+        raise UsageError("--output: the first machine has named no output folder; leave the option out here")
 
 
 def _choose_secret(first: Host, launch: Launch) -> str:
@@ -406,14 +457,7 @@ def _enter(request: Request, former: _Place | None, address: str, answer: Admiss
     run = answer.run
     index = request.index
     route = {answer.sender: address}
-    if not run.is_called(request.run_name):
-        raise UsageError(
-            f"--resume-from: the machines of this invitation train {run.display_name}; stop that run first"
-        )
-    if request.chooses_options:
-        check_options(run, request.launch)
-    if request.launch.output and not launch_of(run).output:
-        raise UsageError("--output: the first machine has named no output folder; leave the option out here")
+    _check_fits(request, run)
     if former is not None and former.run.name == run.name and _has_place(run, former):
         own = replace(former.run.merge(run), routes=former.run.routes | route, outcome=None)
         return _return_to(request, _Place(own, former.index))
@@ -514,8 +558,7 @@ def _run(place: _Place, claims: ExitStack, display: Display, request: Request) -
         with folder.lock(waits=True) as lock:
             assert lock is not None
             if run.has_begun and folder.read_note("identity") != place.host.identity:
-                # It may have the place of a lost founder, and must not begin that one's training a second time.
-                folder.begin_attempt(run.attempt.key)
+                folder.arrive_late(run)
             folder.write_note("identity", place.host.identity, lasts=True)
             folder.save(run)
             # A signal that ended only this process would leave the supervisor to train on, and never to save.

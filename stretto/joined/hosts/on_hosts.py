@@ -22,6 +22,7 @@ from stretto.launch.hosts.launcher import describe_outcome, has_supervisor
 from stretto.launch.hosts.run import Host, Outcome, Run
 from stretto.launch.hosts.run_folder import RunFolder, known_runs
 from stretto.launch.hosts.script_files import changed_files
+from stretto.launch.hosts.ssh import NoAnswer
 
 
 def find_former_run(
@@ -90,19 +91,33 @@ def is_unfinished(run: Run) -> bool:
 
 
 def _ask_hosts(run: Run, command: str | None) -> Run | None:
+    """Return the run as its hosts know it; None if they cannot take it up.
+
+    That includes an idle run some of whose hosts are back without their files. A new start sets those up again.
+    """
     with RunClient(run, command, waits_for_all=False) as client:
         client.catch_up()
-    return client.run if any(contact.is_current for contact in client.contacts.values()) else None
+    run = client.run
+    are_empty = [not (isinstance(error, NoAnswer) or error.is_refusal) for error in client.errors.values()]
+    if are_empty and all(are_empty) and run.outcome is None and not has_supervisor(client):
+        return None
+    return run if any(contact.is_current for contact in client.contacts.values()) else None
 
 
-def finish(name: str, command: str | None, destination: Path | None = None) -> bool:
+def finish(run: Run, command: str | None, destination: Path | None, *, has_finished: bool) -> bool:
     """Bring the result of a run home, or say why it stays on the hosts. Return whether the run has a final model.
 
     Raises:
         DataError: the result has not come.
     """
-    run = next((run for run in known_runs() if run.name == name and run.job.command), None)
-    if run is None or not collecting.collect(run, command, destination, is_last=True):
+    if not run.job.command:
+        return False
+    run = next((known for known in known_runs() if known.name == run.name), run)
+    if has_finished and run.outcome is None:  # (this machine could not save its copy)
+        if (told := _ask_hosts(run, command)) is None:
+            raise DataError(f"the result of {run.display_name} has not come, since no host answers; run stretto attach")
+        run = told
+    if not collecting.collect(run, command, destination, is_last=True):
         return False
     collecting.mention_open_runs(run)
     return True

@@ -10,12 +10,14 @@ from typing import Final
 
 from stretto.core.signals import FOR_SCRIPTS
 from stretto.errors import DataError, ScriptFailed
+from stretto.joined.files.output_files import list_files, name_some
 from stretto.joined.hosts.on_hosts import is_unfinished
 from stretto.joined.launcher import SAVE_NOTICE, describe_stop, launch_of
-from stretto.joined.result.records import load_holding, load_ticket
+from stretto.joined.result.places import folder_of
+from stretto.joined.result.records import digest_listing, load_holding, load_ticket
 from stretto.launch.display import Display
 from stretto.launch.hosts.launcher import collect_signals, describe_outcome, forget_closed_terminal
-from stretto.launch.hosts.run import Host, Run
+from stretto.launch.hosts.run import Outcome, Run
 from stretto.launch.hosts.run_folder import Line, RunFolder
 
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, *FOR_SCRIPTS)
@@ -92,7 +94,7 @@ class Terminal:
         elif missing := describe_missing_result(run, self._folder):
             self._show(f"stretto: {missing}")
             return DataError.exit_code
-        elif _find_other_holder(run, self._folder) is not None and load_holding(self._folder) is None:
+        elif load_holding(self._folder) is None:
             self._show(f"stretto: {run.display_name} {describe_outcome(run)}")  # (it has missed the last lines)
         return run.outcome.exit_code
 
@@ -109,19 +111,28 @@ class Terminal:
 
 
 def describe_missing_result(run: Run, folder: RunFolder) -> str:
-    """Return what the user must do if this is the first machine, and has missed the end of the run; else nothing."""
-    launch, holder = launch_of(run), _find_other_holder(run, folder)
-    if holder is None or not (launch.is_home and launch.output) or load_ticket(run.name).fetched is not None:
+    """Return what the user must do if a run's result is neither here nor on its first machine; else nothing."""
+    launch, outcome = launch_of(run), run.outcome
+    if outcome is None or outcome.first_host is None or _has_result(run, folder, outcome):
         return ""
-    return (
-        f"{run.display_name} {describe_outcome(run)}. This machine got no copy, so {launch.output} is out of date "
-        f"unless both share it. Before you release {holder.name}, copy the output of its command in {holder.folder}"
-    )
+    if not launch.is_home and (outcome.is_delivered or not launch.output):
+        return ""
+    holder = run.hosts[outcome.first_host]
+    start = f"{run.display_name} {describe_outcome(run)}"
+    if launch.is_home and (missing := load_ticket(run.name).missing):
+        return f"{start}. {launch.output} lacks {name_some(missing)}; look on the machine that has led the run"
+    who = "This machine got no copy" if launch.is_home else "Neither this machine nor the first one got a copy"
+    what = f"{launch.output} is out of date" if launch.output else "its files are out of date unless both share them"
+    return f"{start}. {who}, so {what}. Before you release {holder.name}, copy the output in {holder.folder}"
 
 
-def _find_other_holder(run: Run, folder: RunFolder) -> Host | None:
-    """Return the host with the result, unless it is the one of this folder."""
-    if run.outcome is None or run.outcome.first_host is None:
-        return None
-    holder = run.hosts[run.outcome.first_host]
-    return None if holder.identity == folder.read_note("identity") else holder
+def _has_result(run: Run, folder: RunFolder, outcome: Outcome) -> bool:
+    """Without ``--output`` nothing is copied, and a machine that has seen the end has said where the files are."""
+    launch, holding, ticket = launch_of(run), load_holding(folder), load_ticket(run.name)
+    if launch.is_home and ticket.fetched is not None:
+        return not ticket.missing
+    if run.index_of(folder.read_note("identity")) == outcome.first_host or (holding is not None and holding.has_model):
+        return True
+    if not launch.output:
+        return holding is not None
+    return digest_listing(list_files(folder_of(launch, int(folder.path.name)))) == outcome.files  # (a shared folder)

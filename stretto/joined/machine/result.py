@@ -41,6 +41,7 @@ from stretto.joined.result.places import folder_of
 from stretto.joined.result.records import (
     Holding,
     Ticket,
+    digest_listing,
     load_owner,
     load_ticket,
     save_holding,
@@ -90,6 +91,7 @@ class MachineResult:
         self._may_mirror = False
         self._mirror: Path | None = None
         self._mirrored = frozenset[bytes]()
+        self._has_come_home = False
 
     def close(self) -> None:
         if self._service is not None:
@@ -305,7 +307,7 @@ class MachineResult:
         try:
             is_whole = self._is_home and self._bring_home(self._service, sources, folder, holding)
         finally:
-            gather(self._group, 0, int)  # (the others send or relay until then)
+            self._await_delivery()
         if self._is_home:
             _mention_archive(folder)
         if not holding.is_saved and (self._launch.is_invited or self._place is None):
@@ -313,6 +315,11 @@ class MachineResult:
         elif is_whole and self._launch.is_invited and (self._launch.machines > 1 or len(self._group.labels) > 1):
             logger.info(f"the result is here in {folder}, so you can release the other machines")
         return holding.is_saved
+
+    def _await_delivery(self) -> None:
+        """Learn whether the first machine has the result. The others send or relay until then."""
+        if any(gather(self._group, self._has_come_home, bool).values()) and self._place is not None:
+            self._place.write_note("delivered", "yes")
 
     def _compare_folders(
         self, holders: Sequence[Status], folder: Path, weights: int
@@ -354,7 +361,7 @@ class MachineResult:
             logger.warning(f"this machine cannot record its result in {self._place.path} ({e.strerror})")
         else:
             self._place.write_note("result", "yes" * (holding.has_model and holding.is_leader))
-            self._place.write_note("copy", "yes" * holding.has_model)
+            self._place.write_note("copy", digest_listing(holding.files) * holding.has_model)
 
     def _name_source(self, source: Status, holding: Holding, *, has_home: bool) -> None:
         folder = folder_of(self._launch, source.machine or 0)
@@ -385,10 +392,12 @@ class MachineResult:
                     source = folder_of(self._launch, sources[0].machine or 0)
                     raise DataError(f"{failure}; copy {source} from there") from e
                 logger.warning(f"{failure}. The script of this machine has ended with the same model")
+        missing = holding.expected - copy.names - copy.skipped.keys()
+        self._has_come_home = not missing
         if self._place is not None:
             files = list_files(folder)
-            save_ticket(self._place.name, Ticket(destination=holding.folder, fetched=files))
-            self._record(replace(holding, files=files))
+            save_ticket(self._place.name, Ticket(destination=holding.folder, fetched=files, missing=missing))
+            self._record(replace(holding, files=files, has_model=holding.has_model or not missing))
         return not _mention_missing(copy, holding.expected)
 
 

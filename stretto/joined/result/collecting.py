@@ -223,6 +223,8 @@ class _Collector:
             say(f"{destination} lacks the final model: the script has saved none there after its last exchange")
         if not is_exact:
             say(f"check that you have what you need before you release the hosts. {self._describe_weights()}")
+        if absent or changed:
+            raise DataError(f"{destination} has not all files of {self._run.display_name} as its script has left them")
 
     def _add_from_backup(self, index: int, destination: Path) -> None:
         try:

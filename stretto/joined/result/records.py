@@ -63,6 +63,11 @@ class Owner(Struct, frozen=True):
     left: dict[str, Listing] = {}
 
 
+def digest_listing(files: Listing) -> str:
+    """Return a text by which machines recognize a folder that they share."""
+    return hashlib.sha256(repr(sorted((name, *stamp) for name, stamp in files.items())).encode()).hexdigest()
+
+
 def load_holding(folder: RunFolder) -> Holding | None:
     return _load(folder.holding, Holding)
 

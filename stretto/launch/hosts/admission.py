@@ -2,6 +2,9 @@
 
 Such a run begins with a vacant place for each announced machine. Any supervisor gives out places. If two give out the
 same one at once, :meth:`Run.merge` keeps one of the hosts, and the other one applies again.
+
+A first machine that has lost its disk begins a new run with its invitation. The machines of the interrupted run offer
+it theirs, and it takes its place there again.
 """
 
 from __future__ import annotations
@@ -18,11 +21,12 @@ from stretto.transport.handshake import VERSION
 class Application(Struct, frozen=True, tag=f"Application {VERSION}"):
     """Asks for the place ``index``, or for any place. Without a ``host``, it only asks for the run.
 
-    The tag keeps out machines with another protocol.
+    ``offer`` is the run of a supervisor that misses this host. The tag keeps out machines with another protocol.
     """
 
     host: Host | None = None
     index: int | None = None
+    offer: Run | None = None
 
 
 class Admission(Struct, frozen=True, tag=True):
@@ -35,6 +39,24 @@ class Admission(Struct, frozen=True, tag=True):
 
 def vacant_place(index: int) -> Host:
     return Host(name=f"machine-{index}", agents=1, python="", folder="")
+
+
+def gives_way(new: Run, interrupted: Run) -> bool:
+    """Return whether a run was begun only because its first machine knew nothing of another one of its invitation."""
+    is_unknown = interrupted.name != new.name and interrupted.name not in new.supersedes
+    is_waiting = not (new.has_begun or new.job.resumes) and new.outcome is None
+    return is_unknown and is_waiting and interrupted.has_begun and interrupted.outcome is None
+
+
+def takes_over(other: Run, own: Run, *, is_first: bool) -> bool:
+    """Return whether a machine leaves its run for that of another one. The first says what an invitation means."""
+    is_later = other.name not in (own.name, *own.supersedes) and (is_first or own.name in other.supersedes)
+    return is_later and other.outcome is None and not gives_way(other, own)
+
+
+def take_first_place(offer: Run, host: Host) -> Run:
+    """Return this host's copy of a run that the others have offered it. They miss their first machine."""
+    return replace(admit(Situation(offer, {}, lost=frozenset({0})), host, 0), routes={})
 
 
 def admit(situation: Situation, host: Host, index: int | None) -> Run:

@@ -20,6 +20,7 @@ from stretto.launch.hosts.remote import checksums, version
 from stretto.launch.hosts.requests import Check, Facts, Probe, Reached, Target
 from stretto.launch.hosts.routes import Candidate, Routes
 from stretto.launch.hosts.run import Host, Job, Run, Tunnel
+from stretto.launch.hosts.run_folder import RunFolder, merge_copies
 from stretto.launch.hosts.ssh import HostError, Session, for_all
 from stretto.transport import addresses
 from stretto.transport.handshake import VERSION
@@ -75,6 +76,7 @@ def check_hosts(
             warn(f"{names} cannot use {os.getcwd()}, so the working directory there is {moved[0].folder}")
         source, files = _reference(checked, job, run)
         for_all(lambda one: _compare(one, job, source, files), checked)
+        _adopt_unfinished(merge_copies([copy for one in checked for copy in one.facts.earlier_runs]), command)
         if len({one.facts.torch.partition("+")[0] for one in checked}) > 1:
             versions = ", ".join(f"{one.facts.torch} on {one.host.name}" for one in checked)
             warn(f"the hosts have different versions of PyTorch ({versions}), which may round differently")
@@ -83,6 +85,18 @@ def check_hosts(
         sessions = _sessions_of_run(run, command, stack, absent) if run is not None else {}
         routes = Routes((*before, *hosts), sessions | {i: one.session for i, one in new.items()}, job, command, run)
         return *routes.find([Candidate(index, one.host, one.targets) for index, one in new.items()], warn), files
+
+
+def _adopt_unfinished(runs: Sequence[Run], command: str) -> None:
+    """This machine may have lost its disk. The same command then continues a run that only the hosts know."""
+    continued = {name for run in runs for name in run.job.resumes}
+    for run in runs:
+        folder = RunFolder(run.name, None)
+        is_finished = run.outcome is not None and run.outcome.kind == "finished"
+        if not (is_finished or run.name in continued or folder.path.exists()):
+            with contextlib.suppress(OSError):
+                folder.save(replace(run, ssh=command))
+                folder.write_note("origin", ascii(os.getcwd()), lasts=True)
 
 
 def has_hub(run: Run, command: str) -> bool:

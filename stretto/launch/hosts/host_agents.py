@@ -13,8 +13,8 @@ from stretto.core.redaction import redact
 from stretto.core.user_messages import TrainingWaits
 from stretto.errors import Disagreement
 from stretto.launch.agent_process import AgentProcess
-from stretto.launch.hosts.run import AgentState, AgentStatus, HostStatus, Outcome, Run
-from stretto.launch.hosts.run_folder import HOST_VARIABLE, RUN_VARIABLE, THREADS_VARIABLE, RunFolder
+from stretto.launch.hosts.run import AgentState, AgentStatus, HostStatus, Outcome, Run, Voters
+from stretto.launch.hosts.run_folder import HOST_VARIABLE, RUN_VARIABLE, THREADS_VARIABLE, RunFolder, host_folders
 from stretto.launch.hosts.script_files import changed_files
 from stretto.launch.hosts.situation import Situation
 from stretto.launch.local import agent_environment
@@ -105,8 +105,23 @@ class HostAgents:
             coordinates=self.supervisor.has_coordinator,
             is_model_lost=self.supervisor.is_model_lost,
             open_failure=self.supervisor.open_failure,
+            is_new=bool(self._folder.read_note("new")),
+            has_save=self._has_save,
             has_result=bool(self._folder.read_note("result")),
+            files=self._folder.read_note("copy"),
+            is_delivered=bool(self._folder.read_note("delivered")),
         )
+
+    @property
+    def _has_save(self) -> bool:
+        earlier = (folder for name in self._run.job.resumes for folder in host_folders(name).values())
+        return self._folder.has_saved_state or self._folder.backup.exists() or any(x.has_saved_state for x in earlier)
+
+    @property
+    def voters(self) -> Voters:
+        """Those of the latest view that an agent has seen here."""
+        standings = filter(None, (agent.standing for agent in self.supervisor.agents))
+        return max((Voters(self.key, one.view, one.voters) for one in standings if one.view), default=Voters())
 
     def failure(self, host: str) -> Outcome | None:
         """Return the end of the run if a script has failed here."""

@@ -2,7 +2,8 @@
 
 * It starts the agents of its host, and restarts them (:mod:`stretto.launch.supervisor`).
 * If a script fails, it tells the other hosts, and all end.
-* If no agent of any host has the model, the first host in contact begins a new attempt from the checkpoint.
+* If no agent of any host has the model, the first host in contact begins a new attempt from the checkpoint. Under
+  ``stretto join``, it does not start over while a missing host may have the only saved state.
 * It says when a host is lost and when it is back, and starts the supervisor there again if ssh lets it.
 * While a quorum trains, it stops counting hosts that are lost, and counts them again when they are back.
 * SIGTERM means that its machine shuts down. Its agents leave with their work, and the other hosts go on. The same
@@ -30,9 +31,9 @@ from stretto.core.event_log import EventLog
 from stretto.core.redaction import redact
 from stretto.core.signals import FOR_SCRIPTS, do_nothing
 from stretto.core.user_messages import Detail
-from stretto.errors import NetworkError, ScriptFailed, StrettoError, TurnedAway
+from stretto.errors import DataError, NetworkError, ScriptFailed, StrettoError, TurnedAway
 from stretto.launch.endings import UNSAVED
-from stretto.launch.hosts.admission import Application
+from stretto.launch.hosts.admission import Application, takes_over
 from stretto.launch.hosts.host_agents import HostAgents
 from stretto.launch.hosts.notices import Notices, describe_arrivals, describe_minority, removal_command
 from stretto.launch.hosts.peers import LOST_SECONDS, PeerSupervisors, apply
@@ -61,6 +62,8 @@ _UNWATCHED_SECONDS: Final = 3600.0
 _ARRIVAL_SECONDS: Final = 20.0
 """How long enough invited machines wait for the next one, before they begin without the rest."""
 _REVIVE_INTERVAL: Final = 10.0
+_OFFER_INTERVAL: Final = 2.0
+"""Between two calls at the address of an invited machine that is missing."""
 
 
 class HostSupervisor:
@@ -79,13 +82,14 @@ class HostSupervisor:
         self._tunnels = Tunnels(index, self._print)
         self._refusing: set[int] = set()
         """Hosts that do not let this one log in."""
+        peers.status = HostStatus(is_new=bool(folder.read_note("new")))
         run = peers.situation().run
         self._is_joined = bool(run.job.command)
         self._identity, self._notices = run.hosts[index].identity, Notices(run, self._print)
         self._has_failed = self._has_named_missing = False
         self._seen: object = None
         self._successor = ""
-        """Another run that a lost host has begun with the same invitation."""
+        """Another run of the same invitation, in which a missing host is now."""
 
     def run(self) -> None:
         """Return when the run has ended, or when this host has left it."""
@@ -135,9 +139,13 @@ class HostSupervisor:
         if run.hosts[self._index].identity != self._identity:
             return "another machine has taken the place of this one"
         is_idle = self._is_joined and not has_process and not situation.is_training
-        if is_idle and self._successor and not situation.has_quorum:
+        if (offer := self._peers.offer) is not None and not run.has_begun:
+            self._folder.offer = offer
+            self._folder.write_note("successor", offer.name)
+            return f"other machines have returned with {offer.display_name}, so that run continues instead of a new one"
+        if is_idle and self._successor:
             self._folder.write_note("successor", self._successor)
-            return "the other machines have started again with this invitation, so this one leaves its earlier start"
+            return "the other machines have another run with this invitation, so this one leaves its earlier start"
         if self._has_lasted("idle", is_idle, _ALONE_SECONDS):
             self._fail(run, "no machine has trained for a day; start the run again", NetworkError.exit_code)
             return f"{run.display_name} ends. With --resume, the same command continues what it has saved"
@@ -149,6 +157,7 @@ class HostSupervisor:
         run, count = situation.run, len(situation.statuses)
         is_enough = count >= (run.job.options.min_agents or run.size)
         is_tired = self._has_lasted(f"{count} have arrived", is_enough, _ARRIVAL_SECONDS)
+        self._revive_hosts(situation)
         if self._index == 0 and (situation.is_complete or is_tired):
             self._peers.update(replace(run, attempt=plan_attempt(run.hosts, situation.statuses, run.attempt.restarts)))
         elif self._has_lasted("no first", 0 in situation.lost, _LAST_HOPE_SECONDS):
@@ -162,6 +171,7 @@ class HostSupervisor:
         agents.supervisor.stop()
         self._folder.has_left = True
         if agents.has_process:
+            self._give_up_vote()
             return False
         name = run.hosts[self._index].name
         if run.is_invited:
@@ -170,8 +180,18 @@ class HostSupervisor:
                 return False
         elif run.outcome is None and self._index not in run.removed:
             self._print(f"{name} has left the run on a signal. It returns after a reboot, or with stretto add {name}")
+        self._give_up_vote()
         self._peers.status = HostStatus(has_left=True)
         return True
+
+    def _give_up_vote(self) -> None:
+        """The others may go on as if this host had never been there. So it must not count when it returns."""
+        if self._peers.status.is_leaving:
+            return
+        self._peers.status = replace(self._peers.status, is_leaving=True)
+        run = self._peers.situation().run
+        if run.has_begun and run.outcome is None and self._peers.has_company:
+            self._peers.update(run.with_away([self._index]))
 
     def _note_exit(self, agents: HostAgents, run: Run) -> None:
         number = agents.supervisor.signal
@@ -216,7 +236,7 @@ class HostSupervisor:
         if not self._is_leaving(agents, run):  # a script that exits on the signal has not finished the training
             self._peers.status = status = agents.status()
             succeeded = frozenset(agent.label for agent in status.agents if agent.state == "finished")
-            self._peers.update(replace(run, succeeded=succeeded))
+            self._peers.update(replace(run, succeeded=succeeded, voters=agents.voters))
         self._peers.dial_new_hosts()
 
     def _counts_as_failure(self, code: int | None, situation: Situation) -> bool:
@@ -281,8 +301,7 @@ class HostSupervisor:
         self._update_present(situation)
         if run.job.command:
             self._notices.on_situation(situation)
-        if not (run.is_invited and situation.has_quorum):
-            self._revive_hosts(situation)
+        self._revive_hosts(situation)
         self._decide(situation)
 
     def _update_present(self, situation: Situation) -> None:
@@ -292,6 +311,9 @@ class HostSupervisor:
         """
         run, present, before = situation.run, situation.present, self._present
         self._present = present
+        own = situation.statuses[self._index]
+        if own.is_new and (situation.has_quorum or any(agent.state == "training" for agent in own.agents)):
+            self._folder.write_note("new", "")
         is_due = self._has_lasted(
             "present", before == present != run.present, _PRESENT_SECONDS * bool(run.present - present)
         )
@@ -316,7 +338,9 @@ class HostSupervisor:
         is_waiting = not has_quorum and ("blocked" in states or "training" not in states)
         is_finished = self._has_lasted("finished", situation.is_finished, 0 if has_quorum else _FINISH_ALONE_SECONDS)
         is_lost = self._has_lasted("lost", has_quorum and situation.is_model_lost, _SETTLE_SECONDS)
-        is_tired = self._has_lasted("patience", is_lost, 0 if situation.is_complete else patience)
+        is_complete = situation.is_complete or situation.is_refilled
+        is_tired = self._has_lasted("patience", is_lost, 0 if is_complete else patience)
+        is_tired &= not situation.possible_savers
         if run.job.command and is_lost and not is_tired:
             self._name_missing(situation)
         if is_finished and situation.open_failure and not run.is_invited:
@@ -332,9 +356,17 @@ class HostSupervisor:
             self._fail(run, reason, NetworkError.exit_code)
 
     def _name_missing(self, situation: Situation) -> None:
-        run, missing = situation.run, situation.lost & situation.awaited
-        if missing and not self._has_named_missing:
-            self._has_named_missing = True
+        run, savers = situation.run, situation.possible_savers
+        missing = situation.lost & (savers or situation.awaited)
+        if not missing or self._has_named_missing:
+            return
+        self._has_named_missing = True
+        if savers:
+            self._print(
+                f"the run waits for {run.names(savers)}, since no other host has a saved state. To begin again at the "
+                f"first step, run: {removal_command(run, savers)}"
+            )
+        else:
             self._print(
                 f"the run waits up to {_LAST_HOPE_SECONDS / 60:g} minutes for {run.names(missing)}, which may have a "
                 f"later state or the final model. To continue now, run: {removal_command(run, missing)}"
@@ -343,20 +375,34 @@ class HostSupervisor:
     def _finish(self, situation: Situation) -> None:
         """End a run whose training has finished. It fails if the script that has to save the model does not end."""
         run, first = situation.run, situation.unfinished_first_agent
-        holder = situation.first_host
-        if holder is None and self._folder.read_note("copy"):
-            holder = self._index
-        has_result = bool(run.job.command) and holder is not None  # (the leader need not have rank 0)
-        if first is None or run.is_invited or has_result:
-            outcome = Outcome(kind="finished", exit_code=0, wall=time.time(), first_host=holder)
+        if run.job.command:
+            self._finish_joined(situation)
+        elif first is None:
+            outcome = Outcome(kind="finished", exit_code=0, wall=time.time(), first_host=situation.first_host)
             self._peers.update(replace(run, outcome=outcome))
         elif situation.has_died(first) or self._has_lasted("finished", True):
             host = run.names(index for index in range(len(run.hosts)) if first in run.labels(index))
             fate = "failed" if situation.has_died(first) else "was lost"
-            if run.job.command:
-                self._fail(run, f"{host} {fate} as the run ended; stretto attach fetches what other hosts have")
-            else:
-                self._fail(run, f"agent {first} on {host} had rank 0 at the last step, and then {fate}: {UNSAVED}")
+            self._fail(run, f"agent {first} on {host} had rank 0 at the last step, and then {fate}: {UNSAVED}")
+
+    def _finish_joined(self, situation: Situation) -> None:
+        """A run of ``stretto join`` has finished only if a host in contact has its result."""
+        run, statuses = situation.run, situation.statuses
+        if (holder := situation.first_host) is not None:
+            outcome = Outcome(
+                kind="finished",
+                exit_code=0,
+                wall=time.time(),
+                first_host=holder,
+                files=statuses[holder].files,
+                is_delivered=any(status.is_delivered for status in statuses.values()),
+            )
+            self._peers.update(replace(run, outcome=outcome))
+        elif self._has_lasted("finished", True):
+            lost = run.names(situation.lost - run.removed - run.vacant)
+            where = f"look for it on {lost}, or " if lost else ""
+            reason = f"no host in contact has the result of the run; {where}repeat the command to train the end again"
+            self._fail(run, reason, DataError.exit_code)
 
     def _restart(self, situation: Situation) -> None:
         run = situation.run
@@ -368,7 +414,8 @@ class HostSupervisor:
             self._fail(run, f"{lost}, and {restarts.refusal}; see stretto logs, and start the run again")
         else:
             founders = situation.statuses.keys() - run.removed
-            self._peers.update(replace(run, attempt=plan_attempt(run.hosts, founders, restarts)))
+            counted = run.with_present(run.present)  # (all may have left together)
+            self._peers.update(replace(counted, attempt=plan_attempt(run.hosts, founders, restarts)))
 
     def _fail(self, run: Run, reason: str, exit_code: int = ScriptFailed.exit_code) -> None:
         outcome = Outcome(kind="failed", exit_code=exit_code, wall=time.time(), reason=reason)
@@ -429,20 +476,23 @@ class HostSupervisor:
         return f"{waits}, because training may be continuing there. If a host is gone for good, use {removal}"
 
     def _revive_hosts(self, situation: Situation) -> None:
-        target = self._look_for_successor if situation.run.is_invited else self._revive
-        for index in (situation.missing_hubs or situation.lost) - situation.run.removed - self._refusing:
+        target, missing = self._revive, situation.missing_hubs or situation.lost
+        if situation.run.is_invited:  # (the first machine must hear of this run before it begins another one)
+            target, missing = self._look_for_successor, frozenset({0, *missing}.difference(situation.statuses))
+        for index in missing - situation.run.removed - self._refusing:
             if index not in self._revivers or not self._revivers[index].is_alive():
                 self._revivers[index] = threading.Thread(target=target, args=(situation, index), daemon=True)
                 self._revivers[index].start()
 
     def _look_for_successor(self, situation: Situation, index: int) -> None:
+        """If a missing host is in another run of this invitation, one of the two runs gives way."""
         run = situation.run
         if address := run.address_of(index, self._index):
             with contextlib.suppress(NetworkError):
-                other = apply(address, run.invitation, Application()).run
-                if other.name != run.name and other.outcome is None:
+                other = apply(address, run.invitation, Application(offer=run)).run
+                if not situation.is_training and takes_over(other, run, is_first=index == 0):
                     self._successor = other.name
-        time.sleep(_REVIVE_INTERVAL)
+        time.sleep(_OFFER_INTERVAL if index == 0 else _REVIVE_INTERVAL)
 
     def _revive(self, situation: Situation, index: int) -> None:
         """Start the supervisor of a lost host, or learn from its files that the run has ended."""

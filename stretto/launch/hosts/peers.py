@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from stretto.core.decoding import decode_json
 from stretto.errors import NetworkError, Refused, UsageError
-from stretto.launch.hosts.admission import Admission, Application, admit
+from stretto.launch.hosts.admission import Admission, Application, admit, gives_way
 from stretto.launch.hosts.run import HostStatus, Message, Run
 from stretto.launch.hosts.situation import Situation
 from stretto.transport import addresses
@@ -115,10 +115,12 @@ class PeerSupervisors:
     Attributes:
         status: what the others are told about this host.
         gateway: puts agents through to each other.
+        offer: an interrupted run to which this one gives way, once one of its hosts has called.
     """
 
     def __init__(self, run: Run, index: int, start: int, clock: Callable[[], float] = time.monotonic) -> None:
         self.status, self.gateway, self._certificate = HostStatus(), Gateway(), make_certificate()
+        self.offer: Run | None = None
         self._run, self._index, self._start, self._clock = run, index, start, clock
         self._start += _STARTS_PER_PLACE * run.hosts[index].revision[0]
         self._num_sent = 0
@@ -171,6 +173,12 @@ class PeerSupervisors:
                 unreachable if self._clock() - told_at < LOST_SECONDS else frozenset(),
                 frozenset(left),
             )
+
+    @property
+    def has_company(self) -> bool:
+        """Whether another host is in contact, or has just left."""
+        with self._changed:
+            return any(self.silent_for(index) <= LOST_SECONDS for index in self._heard)
 
     def silent_for(self, index: int) -> float:
         return 0.0 if index == self._index else self._clock() - self._heard_at[index]
@@ -235,6 +243,8 @@ class PeerSupervisors:
 
     def _admit(self, application: Application) -> Admission:
         with self._changed:
+            if application.offer is not None and self._index == 0 and gives_way(self._run, application.offer):
+                self.offer = application.offer
             try:
                 if application.host is not None:
                     self.update(admit(self.situation(), application.host, application.index))

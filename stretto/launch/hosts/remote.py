@@ -43,7 +43,7 @@ from stretto.launch.hosts.requests import (
     Update,
 )
 from stretto.launch.hosts.run import Job, Message, Outcome, Run, Tunnel
-from stretto.launch.hosts.run_folder import RunFolder, known_runs, remove_old_runs
+from stretto.launch.hosts.run_folder import RunFolder, host_folders, known_runs, remove_old_runs
 from stretto.launch.hosts.ssh import HostError
 from stretto.launch.hosts.tunnels import open_tunnel
 from stretto.launch.libraries import restart_with_own_libraries
@@ -125,7 +125,17 @@ def _check(request: Check) -> Facts:
         addresses=(*reached_at, *addresses.reachable_addresses()),
         port=own.getsockname()[1],
         running=next((run.name for run, folder in _unfinished_runs(request.job) if folder.is_running), ""),
+        earlier_runs=tuple(run for run in known_runs() if _is_earlier_run(run, request.job)),
     )
+
+
+def _is_earlier_run(run: Run, job: Job) -> bool:
+    is_same = bool(job.command) and run.job.command == job.command and not run.is_invited
+    return is_same and any(_is_working_folder(run.hosts[index].folder) for index in host_folders(run.name))
+
+
+def _is_working_folder(folder: str) -> bool:
+    return os.path.realpath(os.path.expanduser(folder)) == os.getcwd()
 
 
 def _take_port(request: Check) -> socket.socket:
@@ -183,7 +193,7 @@ def _unfinished_runs(job: Job) -> list[tuple[Run, RunFolder]]:
         for run in known_runs()
         if place is not None and run.outcome is None and _is_same_place(run.job.options.checkpoint, place)
         for index, host in enumerate(run.hosts)
-        if host.machine == socket.gethostname() and os.path.realpath(os.path.expanduser(host.folder)) == os.getcwd()
+        if host.machine == socket.gethostname() and _is_working_folder(host.folder)
         if (folder := RunFolder(run.name, index)).load() is not None
     ]
 
@@ -209,9 +219,9 @@ class _Follower:
             if not request.creates:
                 raise UsageError(f"it has no files of the run {run.name}")
             _make_room(run)
-            folder.save(run)
             if request.is_late:
-                folder.begin_attempt(run.attempt.key)
+                folder.arrive_late(run)
+            folder.save(run)
         if self._supervisor is not None:
             self._supervisor.poll()
         message, is_running = self._pass_on(request, folder)

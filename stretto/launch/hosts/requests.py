@@ -31,6 +31,7 @@ class Facts(Struct, frozen=True, kw_only=True, tag=True):
         addresses: its IPs, first the one at which ssh has reached it.
         port: a free port.
         running: the name of a run of the same job that is running there; empty if there is none.
+        earlier_runs: those of ``stretto join`` with the job's command in this working folder.
         shell_warning: why the command lacks the variables of the user's terminal; empty if it has them.
         protocol: the version of its handshake. Two clones with the same version of Stretto may differ in that.
     """
@@ -43,6 +44,7 @@ class Facts(Struct, frozen=True, kw_only=True, tag=True):
     addresses: tuple[str, ...]
     port: int
     running: str
+    earlier_runs: tuple[Run, ...] = ()
     shell_warning: str = ""
     protocol: int = 0
 

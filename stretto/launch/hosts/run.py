@@ -83,6 +83,7 @@ class Job(Struct, frozen=True, kw_only=True):
     ``command``: under ``stretto join``, the command of the user, which the script runs.
     ``resumes``: the runs whose saved states it needs.
     ``outputs``: the folders of ``--output``, relative to the working folder.
+    ``has_bucket``: whether hosts without a saved state can read a backup by themselves.
     """
 
     script: str
@@ -94,6 +95,7 @@ class Job(Struct, frozen=True, kw_only=True):
     command: tuple[str, ...] = ()
     resumes: tuple[str, ...] = ()
     outputs: tuple[str, ...] = ()
+    has_bucket: bool = False
 
     @property
     def title(self) -> str:
@@ -144,6 +146,14 @@ class Attempt(Struct, frozen=True, kw_only=True):
         return self.restarts.deaths, self.first
 
 
+class Voters(Struct, frozen=True, order=True):
+    """The labels of the processes that decide who follows membership view number ``view`` of an attempt."""
+
+    attempt: tuple[int, int] = (-1, 0)
+    view: int = 0
+    labels: tuple[int, ...] = ()
+
+
 _PRECEDENCE: Final = ("finished", "stopped", "failed")
 
 
@@ -156,6 +166,7 @@ class Outcome(Struct, frozen=True, kw_only=True):
         cause: the lines that show the error of the script.
         first_host: the host that had rank 0 when the run finished, or the final model of ``stretto join``.
         is_before_training: whether a command has failed before its first steps. Then there is nothing to rescue.
+        files, is_delivered: see :class:`HostStatus`. The first is that of ``first_host``.
         changed: what has made the command of ``stretto join`` another training than the one that the run has saved.
     """
 
@@ -166,6 +177,8 @@ class Outcome(Struct, frozen=True, kw_only=True):
     cause: tuple[str, ...] = ()
     first_host: int | None = None
     is_before_training: bool = False
+    files: str = ""
+    is_delivered: bool = False
     changed: tuple[str, ...] = ()
 
 
@@ -190,11 +203,13 @@ class Run(Struct, frozen=True, kw_only=True):
         removed: the hosts that the user has removed for good.
         comings_and_goings: how often each host has gone or has come back. It is away while its number is odd.
         agreed: the same numbers, as far as a quorum of the hosts that were present before is known to have them.
+        voters: those of the latest view that any host has seen.
         ends_at_once: whether agents that are stopped get no time to save.
         saving_error: which agent could not write its last checkpoint.
         succeeded: the agents whose scripts have exited with 0. Their hosts may be switched off before the run ends.
         invitation: the secret by which machines apply, if they are not started over ssh. Each copy then has the
             ``job``, the ``files`` and the ``routes`` of its own host.
+        supersedes: the earlier runs of that invitation of which the first machine had its files when it began this one.
         routes: the addresses at which this host has reached others.
         launcher_files: under ``stretto join`` with ``--hosts`` or on one machine, checksums of the command's files
             where the user has typed it.
@@ -212,11 +227,13 @@ class Run(Struct, frozen=True, kw_only=True):
     removed: frozenset[int] = frozenset()
     comings_and_goings: dict[int, int] = {}
     agreed: dict[int, int] = {}
+    voters: Voters = Voters()
     outcome: Outcome | None = None
     ends_at_once: bool = False
     saving_error: str = ""
     succeeded: frozenset[int] = frozenset()
     invitation: str = ""
+    supersedes: frozenset[str] = frozenset()
     routes: dict[int, str] = {}
     launcher_files: dict[str, str] = {}
     copies: bool = False
@@ -272,15 +289,22 @@ class Run(Struct, frozen=True, kw_only=True):
         return self._present_by(self.agreed)
 
     def _present_by(self, counts: Mapping[int, int]) -> frozenset[int]:
-        """Two groups that have trained apart consider each other away. When they meet, all hosts count again."""
+        """If all hosts are away, as when they have left together, all count again."""
         listed = frozenset(range(len(self.hosts))) - self.removed
         return frozenset(index for index in listed if counts.get(index, 0) % 2 == 0) or listed
 
+    @property
+    def have_all_left(self) -> bool:
+        return all(self.comings_and_goings.get(index, 0) % 2 for index in self.present)
+
     def with_hosts(self, new: tuple[Host, ...]) -> Run:
         """Return the run with further hosts. They are away until a quorum meets them, so they cannot make one."""
-        away = dict.fromkeys(range(len(self.hosts), len(self.hosts) + len(new)), 1)
-        counts, agreed = self.comings_and_goings | away, self.agreed | away
-        return replace(self, hosts=self.hosts + new, comings_and_goings=counts, agreed=agreed)
+        return replace(self.with_away(range(len(self.hosts), len(self.hosts) + len(new))), hosts=self.hosts + new)
+
+    def with_away(self, hosts: Iterable[int]) -> Run:
+        """Return the run in which these hosts are away by their own word, which needs no quorum."""
+        away = {index: self.comings_and_goings.get(index, 0) | 1 for index in hosts}
+        return replace(self, comings_and_goings=self.comings_and_goings | away, agreed=self.agreed | away)
 
     def with_present(self, hosts: Container[int]) -> Run:
         """Return the run in which these hosts are present, and the others are away."""
@@ -337,6 +361,7 @@ class Run(Struct, frozen=True, kw_only=True):
             removed=self.removed | other.removed,
             comings_and_goings=dict(Counter(self.comings_and_goings) | Counter(other.comings_and_goings)),
             agreed=dict(Counter(self.agreed) | Counter(other.agreed)),
+            voters=max(self.voters, other.voters),
             attempt=max(self.attempt, other.attempt, key=lambda attempt: (attempt.key, attempt.founders)),
             outcome=min(
                 outcomes, key=lambda one: (_PRECEDENCE.index(one.kind), bool(one.reason), one.wall), default=None
@@ -393,8 +418,14 @@ class HostStatus(Struct, frozen=True, kw_only=True):
         open_failure: see :class:`~stretto.launch.agent_process.AgentProcess`.
         comings_and_goings: those of its copy of the run.
         knows_outcome: whether it knows that the run has ended.
+        is_new: whether it has come without files of the run, and no quorum has met it since. It may have had some, and
+            have forgotten that the others went on.
+        is_leaving: whether its agents are about to leave the run.
         has_left: whether its agents have left the run, which goes on. This is then its last status.
-        has_result: under ``stretto join``, whether its command has saved the final model.
+        has_save: under ``stretto join``, whether it has a saved state or a backup to continue from.
+        has_result: whether its command has led the run, and has saved the final model.
+        files: if it can supply that model, a digest of the names, sizes and times in its folder of ``--output``.
+        is_delivered: whether it knows that the first of the invited machines has got the result.
     """
 
     beat: tuple[int, int] = (0, 0)
@@ -405,8 +436,13 @@ class HostStatus(Struct, frozen=True, kw_only=True):
     open_failure: OpenFailure | None = None
     comings_and_goings: dict[int, int] = {}
     knows_outcome: bool = False
+    is_new: bool = False
+    is_leaving: bool = False
     has_left: bool = False
+    has_save: bool = False
     has_result: bool = False
+    files: str = ""
+    is_delivered: bool = False
 
 
 class Message(Struct, frozen=True, tag=True):

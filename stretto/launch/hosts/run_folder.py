@@ -8,6 +8,7 @@
     attempt-N-M/    the votes of the agents, which survive a power cut here
     saved.safetensors   under ``stretto join``: the state of the training
     final.safetensors   takes its place when the training has finished: the final weights
+    offer.json      on the first of the invited machines: the interrupted run to which this one has given way
     holding.json    what the host has of the result
     stepped         on the leader, while its script trains: a time after which that has made a step
     backup/         what a launcher has sent for a resume
@@ -75,6 +76,7 @@ _NOTES_OF_START: Final = (
     "successor",
     "result",
     "copy",
+    "delivered",
     "left",
     "warning",
     "untrained",
@@ -93,6 +95,8 @@ Note: TypeAlias = Literal[
     "successor",
     "result",
     "copy",
+    "delivered",
+    "new",
     "open",
     "origin",
     "used",
@@ -103,7 +107,8 @@ Note: TypeAlias = Literal[
 """``pid``: of the supervisor. On an invited machine, ``identity``: that of its host;
 ``exit``: the code with which it has left the run; ``relays``: its supervisor stays for the others;
 ``successor``: the run that has taken over its invitation. Under ``stretto join``, ``result``: this host has made the
-final model; ``copy``: it can supply that model; ``open``: the user has yet to get the result;
+final model; ``copy``, ``delivered``, ``new``: the ``files``, ``is_delivered`` and ``is_new`` of its status;
+``open``: the user has yet to get the result;
 ``bar``: the unfinished line of its command, if that is shown; ``origin``: the working folder of the launcher;
 ``warning``: a signal that is meant for the script; ``used``: see :attr:`RunFolder.used_files`;
 ``untrained``: a command has failed before the first steps of the run;
@@ -151,6 +156,19 @@ class RunFolder:
         """Replace the copy of the run, so that a power cut leaves the old or the new one."""
         self.create()
         replace_file(self.path / "run.json", msgspec.json.encode(run) + b"\n")
+
+    @property
+    def offer(self) -> Run | None:
+        return _load(self.path / "offer.json")
+
+    @offer.setter
+    def offer(self, run: Run) -> None:
+        replace_file(self.path / "offer.json", msgspec.json.encode(run))
+
+    def remove(self) -> None:
+        shutil.rmtree(self.path, ignore_errors=True)
+        with contextlib.suppress(OSError):
+            self.path.parent.rmdir()
 
     def lock(self, name: str = "lock", *, waits: bool = False) -> contextlib.AbstractContextManager[int | None]:
         """See :func:`~stretto.launch.locks.lock_file`."""
@@ -275,7 +293,7 @@ class RunFolder:
         return self._is_locked("keep")
 
     def forget_result(self) -> None:
-        for path in (self.holding, self.path / "result", self.path / "copy"):
+        for path in (self.holding, self.path / "result", self.path / "copy", self.path / "delivered"):
             with contextlib.suppress(OSError):
                 path.unlink()
 
@@ -304,6 +322,12 @@ class RunFolder:
     def has_left(self, value: bool) -> None:
         with contextlib.suppress(OSError):
             (self.path / "left").write_text(machine_id() if value else "")
+
+    def arrive_late(self, run: Run) -> None:
+        """Call it before a host saves a run that may have trained. It may have lost the files of a founder."""
+        self.create()
+        self.write_note("new", "yes", lasts=True)
+        self.begin_attempt(run.attempt.key)
 
     def begin_attempt(self, key: tuple[int, int]) -> tuple[Path, bool]:
         """Return the folder of an attempt, and whether it is new. Those of other attempts are removed."""

@@ -38,11 +38,19 @@ class Situation:
         return self.awaited <= self.statuses.keys()
 
     @property
+    def is_refilled(self) -> bool:
+        """Whether an empty machine has come with the invitation for each awaited one that is missing."""
+        added = [status for index, status in self.statuses.items() if index >= self.run.attempt.size]
+        missing = self.awaited.difference(self.statuses)
+        return self.run.is_invited and missing <= self.lost and sum(not x.has_save for x in added) >= len(missing)
+
+    @property
     def has_quorum(self) -> bool:
         """Whether the hosts that are in contact may go on without the others.
 
         More than half of the awaited hosts may. Exactly half may if they have the host of the coordinator (or else the
-        oldest host), or if the launcher cannot reach the other half either.
+        oldest host), or if the launcher cannot reach the other half either. While the others may be training, a host
+        that has lost its files does not count, and under ``stretto join`` they must not have most of the votes.
         """
         return self._is_quorum(self.statuses.keys(), self.run.present) and self._is_quorum(
             self.statuses.keys(), self.run.present_before
@@ -70,10 +78,22 @@ class Situation:
         run = self.run
         awaited = present - self.left or frozenset(self.statuses)
         here = awaited & group
+        if not awaited - here <= self.unreachable:
+            here = frozenset(index for index in here if not self.statuses[index].is_new)
+            if self._have_others_most_votes(here):
+                return False
         if 2 * len(here) != len(awaited):
             return 2 * len(here) > len(awaited)
         deciding = run.attempt.first if run.attempt.first in awaited else min(awaited)
         return deciding in here or awaited - here <= self.unreachable
+
+    def _have_others_most_votes(self, here: Set[int]) -> bool:
+        """Return whether the machines of other hosts may train on by themselves, whatever supervisors conclude."""
+        run, voters = self.run, self.run.voters
+        if not run.job.command or voters.attempt != run.attempt.key or run.have_all_left:
+            return False
+        holders = [run.attempt.first if label == COORDINATOR_LABEL else run.host_of(label) for label in voters.labels]
+        return 2 * sum(holder not in here and holder not in run.removed for holder in holders) > len(holders)
 
     @property
     def present(self) -> frozenset[int]:
@@ -84,7 +104,17 @@ class Situation:
         if not self.has_quorum:
             return self.run.present
         gone = self.lost if self.is_training else frozenset()
-        return (self.run.present | self.statuses.keys()) - gone - self.run.removed
+        staying = {index for index, status in self.statuses.items() if not status.is_leaving}
+        return (self.run.present | staying) - gone - self.run.removed
+
+    @property
+    def possible_savers(self) -> frozenset[int]:
+        """If a joined run would begin again at its first step, the missing hosts that may have a saved state."""
+        run = self.run
+        if not run.job.command or run.job.has_bucket or any(status.has_save for status in self.statuses.values()):
+            return frozenset()
+        training = frozenset(index for index, host in enumerate(run.hosts) if host.agents)
+        return training - run.removed - run.vacant - set(self.statuses)
 
     @property
     def missing_hubs(self) -> frozenset[int]:
@@ -105,18 +135,20 @@ class Situation:
     def given_up(self) -> frozenset[int]:
         """The labels of the processes whose votes the training need not wait for.
 
+        A lost host counts until a quorum has agreed to let it go: a group that is cut off misses the others one by one.
         A host that is back may lack its votes too. A coordinator is never restarted, and an agent has no vote after it
         has left the run or lost its disk.
         """
         if not self.has_quorum:
             return frozenset()
-        labels = {label for index in self.lost for label in self.run.labels(index)}
+        gone = self.left | (self.lost - self.run.present - self.run.present_before)
+        labels = {label for index in gone for label in self.run.labels(index)}
         labels |= {agent.label for agent in self._agents("dead")}
         # An agent that was outside of an earlier view may have become a voter since its status was sent.
         views = {0, max((agent.view for agent in self._agents("training", "blocked")), default=0)}
         labels |= {agent.label for agent in self._agents("joining") if agent.lacks_vote and agent.view in views}
         first = self.run.attempt.first
-        if first in self.lost or (first in self.statuses and not self.has_coordinator):
+        if first in gone or (first in self.statuses and not self.has_coordinator):
             labels.add(COORDINATOR_LABEL)
         return frozenset(labels)
 
@@ -164,9 +196,10 @@ class Situation:
 
     @property
     def first_host(self) -> int | None:
-        """The host that had rank 0 at the last step; None if that does not say where the results are."""
+        """The host that had rank 0 at the last step, or has the final model; None if the results may be anywhere."""
         if self.run.job.command:
-            return next((index for index, status in self.statuses.items() if status.has_result), None)
+            holders = [index for index, status in sorted(self.statuses.items()) if status.has_result or status.files]
+            return max(holders, key=lambda index: self.statuses[index].has_result, default=None)
         endings = [agent.ending for agent in self._agents("finished") if agent.ending is not None]
         if not endings:
             return 0 if self.run.job.launcher else None

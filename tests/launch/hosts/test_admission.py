@@ -5,9 +5,9 @@ from msgspec.structs import replace
 from planned_runs import planned
 
 from stretto.errors import UsageError
-from stretto.launch.hosts.admission import admit, vacant_place
+from stretto.launch.hosts.admission import admit, gives_way, take_first_place, takes_over, vacant_place
 from stretto.launch.hosts.notices import Notices, describe_minority
-from stretto.launch.hosts.run import AgentStatus, Host, HostStatus
+from stretto.launch.hosts.run import NOT_BEGUN, AgentStatus, Host, HostStatus, Outcome
 from stretto.launch.hosts.situation import Situation
 
 
@@ -45,6 +45,18 @@ def test_a_named_place_is_given_out_only_if_its_machine_is_lost():
         admit(seen(run), machine("d"), 2)
     returned = run.with_host(2, replace(run.hosts[2], revision=(0, 5)))
     assert returned.merge(admit(seen(run, lost={2}), machine("d"), 2)).index_of("d") == 2
+
+
+def test_a_new_run_gives_way_only_to_an_interrupted_one_that_its_first_machine_has_forgotten():
+    old = invited("abc")
+    new = replace(invited("x"), name="new", attempt=replace(old.attempt, first=NOT_BEGUN))
+    assert gives_way(new, old) and not takes_over(new, old, is_first=True)
+    assert takes_over(old, new, is_first=True) and old.merge(take_first_place(old, machine("x"))).index_of("x") == 0
+    assert not gives_way(new, replace(old, outcome=Outcome(kind="stopped", exit_code=143, wall=0)))
+    meant = replace(new, supersedes=frozenset({"run"})), replace(new, job=replace(new.job, resumes=("run",)))
+    for run in (*meant, replace(new, attempt=old.attempt)):
+        assert not gives_way(run, old) and takes_over(run, old, is_first=True)
+    assert not takes_over(old, meant[0], is_first=True)
 
 
 def test_a_minority_names_the_command_that_continues_and_then_says_that_it_is_alone():

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 import sys
 from collections.abc import Iterator
-from dataclasses import dataclass
 from functools import reduce
 from pathlib import Path
 
@@ -36,6 +36,12 @@ def situation(run: Run, *hosts: str | None, unreachable: tuple[int, ...] = ()) -
     """A host that is None is lost."""
     statuses = {index: status(run, index, one) for index, one in enumerate(hosts) if one is not None}
     return Situation(run, statuses, frozenset(range(len(hosts))) - set(statuses), frozenset(unreachable))
+
+
+def given_up_in_time(seen: Situation) -> frozenset[int]:
+    """Return the votes that are given up once the hosts have agreed on who is present."""
+    run = seen.run.with_present(seen.present)
+    return dataclasses.replace(seen, run=replace(run, agreed=run.comings_and_goings)).given_up
 
 
 def restarted(run: Run, *founders: int) -> Run:
@@ -77,8 +83,13 @@ def test_exactly_one_side_of_a_partition_has_a_quorum(agents: tuple[int, ...]) -
 
 def test_the_second_of_two_hosts_goes_on_only_if_the_launcher_misses_the_first_too() -> None:
     run = planned(2, 1)
-    assert situation(run, None, "blocked").given_up == set()
-    assert situation(run, None, "blocked", unreachable=(0,)).given_up == {0, 1, -1}
+    assert given_up_in_time(situation(run, None, "blocked")) == set()
+    assert given_up_in_time(situation(run, None, "blocked", unreachable=(0,))) == {0, 1, -1}
+
+
+def test_a_minority_that_has_yet_to_miss_one_host_gives_up_no_votes() -> None:
+    cut_off = situation(planned(1, 1, 1, 1, 1), "training", None, None, "blocked", "blocked")
+    assert cut_off.has_quorum and cut_off.given_up == set()
 
 
 @pytest.mark.parametrize(
@@ -92,7 +103,7 @@ def test_nobody_waits_for_votes_that_a_returned_host_lacks(lacks_vote: bool, vie
 
 def test_a_host_without_agents_has_the_coordinator() -> None:
     run = planned(1, 1, 0)
-    assert run.attempt.first == 2 and situation(run, None, "blocked", "").given_up == {0}
+    assert run.attempt.first == 2 and given_up_in_time(situation(run, None, "blocked", "")) == {0}
 
 
 @pytest.mark.parametrize(
@@ -130,7 +141,7 @@ def test_a_run_is_finished_when_no_script_has_anything_left_to_do(hosts: tuple[s
     assert situation(planned(1, 1, 1), *hosts).is_finished == is_finished
 
 
-@dataclass
+@dataclasses.dataclass
 class Clock:
     now: float = 0.0
 
@@ -191,6 +202,14 @@ def test_the_hosts_resume_at_once_if_all_are_there_and_else_after_a_while(clock:
     assert (seconds, after.attempt.key, after.attempt.founders) == (33, (1, 1), (1, 2))
 
 
+@pytest.mark.parametrize(("fourth", "seconds"), [("", 3), (None, 303)])
+def test_invited_machines_do_not_wait_for_one_that_is_back_empty_in_a_new_place(fourth, seconds, clock: Clock) -> None:
+    run = planned(1, 1, 1).with_hosts(planned(1, 1, 1, 1).hosts[3:])
+    seen = situation(replace(run, invitation="i", job=replace(run.job, command=("sh",))), "", "", None, fourth)
+    statuses = {**seen.statuses, 0: replace(seen.statuses[0], has_save=True)}
+    assert decide(Situation(seen.run, statuses, seen.lost), clock)[0] == seconds
+
+
 @pytest.mark.parametrize(
     ("options", "words"),
     [({}, "with --checkpoint"), ({"checkpoint": "runs/1", "restarts": 0}, "restarts are turned off")],
@@ -228,16 +247,16 @@ def test_a_run_finishes_well_only_if_the_script_with_rank_0_has_ended(
     assert (seconds, after.outcome.exit_code, after.outcome.reason.partition(":")[0]) == expected
 
 
+@pytest.mark.parametrize("invitation", ["", "i"])
 @pytest.mark.parametrize(
-    ("has_result", "expected"), [(True, ("finished", 1, "")), (False, ("failed", None, "a was lost as the run ended"))]
+    ("has", "expected"), [({"has_result": True}, (0, 2)), ({"files": "a copy"}, (0, 2)), ({}, (5, None))], ids=str
 )
-def test_a_joined_run_needs_the_host_with_the_result_and_not_rank_0(has_result, expected, clock: Clock) -> None:
-    run = planned(1, 1, 1)
-    seen = situation(replace(run, job=replace(run.job, command=("sh",))), None, "", "finished@3")
-    agents = (AgentStatus(1, "finished", 3, Ending(steps=90, first=0)),)
-    statuses = {**seen.statuses, 1: replace(seen.statuses[1], agents=agents, has_result=has_result)}
+def test_a_joined_run_has_finished_only_if_a_host_has_the_result(invitation, has, expected, clock: Clock) -> None:
+    run = replace(planned(1, 1, 1), invitation=invitation)
+    seen = situation(replace(run, job=replace(run.job, command=("sh",))), None, "finished@3", "finished@3")
+    statuses = {**seen.statuses, 2: replace(seen.statuses[2], **has)}
     outcome = decide(Situation(seen.run, statuses, seen.lost), clock)[1].outcome
-    assert (outcome.kind, outcome.first_host, outcome.reason.partition(";")[0]) == expected
+    assert (outcome.exit_code, outcome.first_host) == expected
 
 
 @pytest.mark.parametrize(("others", "is_shown"), [("joining", True), (None, False)])
