@@ -24,7 +24,7 @@ from stretto.core.command_secrets import check_filled_in, hide_secrets
 from stretto.core.linux import usable_cores
 from stretto.core.signals import FOR_SCRIPTS, do_nothing
 from stretto.core.user_messages import Detail
-from stretto.errors import UsageError
+from stretto.errors import Disagreement, UsageError
 from stretto.hooks.data.choice import check_choice
 from stretto.hooks.settings import ALLREDUCE, ALLREDUCE_BY_BITS, Options
 from stretto.hooks.shared.environment import describe_variables
@@ -305,7 +305,8 @@ def _run_own_training(run: Callable[[Launch, dict[str, Any]], int], launch: Laun
         try:
             return run(launch, given)
         except OtherTraining as e:
-            if e.seed in (launch.options.seed, *launch.rejected):  # (something has changed while this job was running)
+            is_own = e.seed in (launch.options.seed, *launch.rejected)  # (it has changed while this job was running)
+            if is_own or e.exit_code != Disagreement.exit_code:  # (a signal may have come meanwhile)
                 return e.exit_code
             launch = replace(launch, rejected=launch.rejected | {e.seed: e.changed})
 

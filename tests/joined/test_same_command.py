@@ -168,6 +168,13 @@ def test_only_its_age_removes_the_saved_state_of_an_unfinished_run(job, options,
     assert not RunFolder("run-0", 0).has_saved_state and RunFolder("run-1", 0).has_saved_state
 
 
+def test_several_new_machines_continue_a_run_from_its_bucket(job):
+    first = job("--machines=2", moves=True)
+    presence.write_label(presence.connect(first.bucket), first.run, launch_of(first.run))  # (as its machines do)
+    assert not job(moves=True, code=130).resumes
+    assert job("--machines=2", moves=True).resumes == ("run-0",)
+
+
 def test_several_machines_continue_a_run_that_has_failed_and_keep_its_invitation(job):
     first, second = job("--machines=2", code=1), job("--machines=2", code=130)
     assert second.resumes == ("run-0",) and second.run.invitation == first.run.invitation
@@ -182,7 +189,7 @@ def test_the_same_hosts_continue_a_run_unless_the_user_has_stopped_it(join, reas
     assert ("run-0 continues" in join("--hosts=a,b -- sh")) == bool(reason)
 
 
-@pytest.mark.parametrize("moves", [False])
+@ANY_DISK
 def test_a_job_first_tries_the_run_that_began_with_its_own_variables(job, moves, monkeypatch):
     for fold in "01":
         monkeypatch.setenv("FOLD", fold)

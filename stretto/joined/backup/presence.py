@@ -1,4 +1,4 @@
-"""What a run of one machine notes in its bucket, so that a later job knows whether to continue it.
+"""What a run notes in its bucket, so that a later job knows whether to continue it.
 
 RUN/label       a :class:`Label`; empty if it was withdrawn
 RUN/alive-WHO   the time, which a launcher or a machine process renews; 0 once that has ended
@@ -52,6 +52,7 @@ class Label(Struct, frozen=True, kw_only=True):
         command: see :func:`hash_command`.
         files: the checksums of the script, by path.
         is_stopped: whether the user has stopped the run.
+        variables: see :class:`~stretto.joined.launch.Launch`.
     """
 
     command: str
@@ -61,6 +62,8 @@ class Label(Struct, frozen=True, kw_only=True):
     files: dict[str, str]
     is_stopped: bool = False
     task: str = ""
+    machines: int = 1
+    variables: dict[str, str] = {}
 
 
 def in_time(request: Callable[[], _T]) -> _T:
@@ -81,7 +84,7 @@ def in_time(request: Callable[[], _T]) -> _T:
 
 
 def read_labels(url: str) -> Iterator[tuple[str, Label]]:
-    """Yield the runs of one machine in a bucket, with their names."""
+    """Yield the runs in a bucket, with their names."""
     system = connect(url)
     for name in in_time(lambda: list_runs(url)):
         try:
@@ -105,6 +108,8 @@ def write_label(system: FileSystem, run: Run, launch: Launch, *, is_stopped: boo
         files=run.files | run.launcher_files,
         is_stopped=is_stopped,
         task=launch.task,
+        machines=launch.machines,
+        variables=launch.variables,
     )
     _write(system, f"{run.name}/{_LABEL}", msgspec.json.encode(label))
 
@@ -156,7 +161,7 @@ def _write(system: FileSystem, path: str, content: bytes) -> None:
 
 
 class Presence:
-    """Shows in the bucket that a run of one machine lives, and at last whether the user has stopped it.
+    """Shows in the bucket that a run lives, and at last whether the user has stopped it.
 
     Args:
         who: tells this process from the others of the run.
@@ -171,7 +176,7 @@ class Presence:
         self._failures = 0
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="stretto presence", daemon=True)
-        if launch.bucket and launch.machines == 1:
+        if launch.bucket:
             self._thread.start()
 
     @cached_property

@@ -117,6 +117,11 @@ class _Place:
     def host(self) -> Host:
         return self.run.hosts[self.index]
 
+    @property
+    def has_saved_state(self) -> bool:
+        """A start that has ended before its first save has that of the start before."""
+        return any(RunFolder(name, self.index).has_saved_state for name in (self.run.name, *self.run.job.resumes))
+
 
 def current_invitation(run: Run) -> Invitation:
     """Return an invitation that names the hosts which others have reached."""
@@ -258,7 +263,7 @@ def _is_meant(place: _Place, request: Request) -> bool:
     if request.invitation is not None:
         return place.run.invitation == request.invitation.secret and request.index in (None, place.index)
     if request.resumes:
-        return place.folder.has_saved_state
+        return place.has_saved_state
     return place.index == 0 and is_same_training(launch_of(place.run), request.launch)
 
 
@@ -348,7 +353,7 @@ def _choose_place(request: Request, former: _Place | None) -> _Place | None:
         if not request.resumes:
             check_unchanged(former.run, request.launch.command)
         return _return_to(request, former)
-    if request.resumes and (former is None or not former.folder.has_saved_state):
+    if request.resumes and (former is None or not former.has_saved_state):
         if request.launch.bucket:
             return _begin(request, resuming_from_bucket(request.launch, request.run_name))
         unfinished.check_none_left(request.launch)
