@@ -129,6 +129,15 @@ class Journal:
             return self._file.stat().st_mtime
         return math.inf
 
+    @property
+    def size(self) -> int:
+        return self._file.stat().st_size if self._file.exists() else 0
+
+    def truncate(self, size: int) -> None:
+        """Drop the entries that were added since the journal had this size. Views that have read them keep them."""
+        with suppress(FileNotFoundError):
+            os.truncate(self._file, size)
+
     def note_write(self) -> None:
         with suppress(FileNotFoundError):
             os.utime(self._file)

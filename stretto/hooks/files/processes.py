@@ -24,6 +24,7 @@ from ..intercept.entropy import ENTROPY
 from ..intercept.patch import Function
 from ..shared import attachments
 from ..shared.attachments import Attachments
+from ..shared.environment import find_changed_here
 from ..shared.features import Feature
 from ..shared.logging import logger
 from ..shared.seeds import derive_seed
@@ -51,6 +52,7 @@ class CommandProcess:
         obstacle: why a finished one cannot be skipped.
         may_have_others: whether the command may start several trainings.
         has_own_pipe: whether a shell script takes its output.
+        describe_used: returns the digests of the variables and the files that it has read.
     """
 
     def __init__(self, config: ResumeConfig) -> None:
@@ -71,6 +73,7 @@ class CommandProcess:
         self.obstacle = "its arguments differ from those of its first start"
         self.may_have_others = config.is_only_machine
         self.has_own_pipe = _is_other_pipe(config.stdout)
+        self.describe_used: Callable[[], dict[str, Any]] = dict
         self._output: list[str] = []
         self._room = _MAX_OUTPUT
         self._has_failed = False
@@ -145,7 +148,7 @@ class CommandProcess:
         self.watch.flush()
         with self.watch.paused(), suppress(OSError):
             left = {"files": self.files.describe(), "output": "".join(self._output), "time": time.time()}
-            self.attachments.write(f"{attachments.PROCESS}-{self.name}", left)
+            self.attachments.write(f"{attachments.PROCESS}-{self.name}", left | {"used": self.describe_used()})
             self.watch.end_training()
             self.watch.journal.refresh()
             self.files.keep_versions()
@@ -155,6 +158,9 @@ class CommandProcess:
         left: dict[str, Any] | None = self.attachments.read(f"{attachments.PROCESS}-{self.name}")
         if left is None:
             self.obstacle = "it has failed, or has printed too much into a pipe"
+            return
+        if changed := find_changed_here(left.get("used", {}), self._config.seed):
+            self.obstacle = f"{changed} has changed"
             return
         if lost := self.files.list_lost(left["files"]):
             self.obstacle = f"{os.path.relpath(lost[0])!r} is lost"

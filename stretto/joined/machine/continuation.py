@@ -30,9 +30,11 @@ from stretto.hooks.files.watch import FileWatch
 from stretto.hooks.messages.rounds import ATTACHMENT, StateTensor
 from stretto.hooks.shared import attachments
 from stretto.hooks.shared.attachments import Attachments
+from stretto.hooks.shared.first_steps import MISMATCH
 from stretto.joined.files.output_files import JOURNAL, walk
 from stretto.joined.files.run_files import SENDING, find_fetched, locate_files
 from stretto.joined.launch import Launch
+from stretto.joined.machine.first_steps import FIRST_STEPS
 from stretto.joined.saved.run import OptimizerState, SavedRun
 from stretto.launch.locks import lock_file
 from stretto.launch.state_folder import state_folder
@@ -72,6 +74,7 @@ class Continuation:
         self._loaded_at = math.inf
         self._lock = ExitStack()
         self._must_rewind = False
+        self._journal_size = 0
         _make_empty(self._attachments.folder)
 
     # The attachments
@@ -174,6 +177,7 @@ class Continuation:
         try:
             self._open_journal(config)
             self._rewind(config, machine)
+            self._journal_size = Journal(config).size
         except OSError as e:
             raise DataError(
                 f"the files of this run cannot be prepared for its script ({e}). Correct that, and repeat the command. "
@@ -182,7 +186,8 @@ class Continuation:
         return config
 
     def _open_journal(self, config: ResumeConfig) -> None:
-        """A killed job may have left files hidden. A former run of this command needs its journal no longer.
+        """A killed job may have left files hidden. A former run of this command needs its journal no longer,
+        unless it is left to another job.
 
         But if that was interrupted before its first save, this start repeats its start, and must not find its files.
         """
@@ -202,6 +207,9 @@ class Continuation:
                 elif config.is_only_machine and not (own.exists() or self.has_save or (folder / _SAVED).exists()):
                     folder.rename(own)
                     self._must_rewind = True
+                elif folder.name.startswith(tuple(f"{JOURNAL}{seed}-" for seed in self._launch.other_seeds)):
+                    files.put_back()
+                    files.keep_versions()  # (this training may write the same paths)
                 else:
                     files.close()
         own.mkdir(mode=0o700, exist_ok=True)
@@ -256,11 +264,13 @@ class Continuation:
         return ""
 
     def put_back(self) -> None:
-        """Call it when the command has ended."""
+        """Call it when the command has ended. If that was another training, its paths are none of this run."""
         if (journal := self._journal) is None:
             return
         try:
             _files_of(journal).put_back()
+            if (self._folder / FIRST_STEPS / MISMATCH).exists():
+                journal.truncate(self._journal_size)
         except OSError as e:
             logger.error(f"the files of this run cannot be put back ({e}). They are in {journal.folder / 'hidden'}")
 

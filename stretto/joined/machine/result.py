@@ -170,8 +170,16 @@ class MachineResult:
 
     def take_back(self, folder: Path) -> None:
         if self._place is not None and self._launch.output:
+            runs = (self._place.name, *self._launch.resumes)
             with _explaining(folder):
-                _tell(handover.take_back(folder, (self._place.name, *self._launch.resumes)))
+                _tell(handover.take_back(folder, runs, keeps_results=self._is_of_sweep(folder)))
+
+    def _is_of_sweep(self, folder: Path) -> bool:
+        """Return whether the same command has written another training there. A lone script replays without it."""
+        if self._launch.machines > 1 or self._launch.accepts_changes or not self._launch.resumes:
+            return False
+        owner = RunFolder(load_owner(folder).run, 0).load()
+        return owner is not None and owner.job.command == self._launch.command
 
     def _catch_up(self, service: FileService, machine: int) -> None:
         folder = folder_of(self._launch, machine)

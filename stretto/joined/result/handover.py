@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from stretto.errors import UsageError
 from stretto.hooks.files.undo_log import make_archive
+from stretto.hooks.shared.checkpoints import is_checkpoint_name
 from stretto.joined.files.output_files import (
     REPLACED,
     Listing,
@@ -126,11 +127,12 @@ def create_folders(folder: Path, names: Iterable[bytes]) -> None:
             (folder / name).mkdir(parents=True)
 
 
-def take_back(folder: Path, runs: Sequence[str]) -> list[str]:
+def take_back(folder: Path, runs: Sequence[str], *, keeps_results: bool = False) -> list[str]:
     """Give the folder to a run that continues, without the files of other runs. Return sentences for the user.
 
     Args:
         runs: its name, and those of the runs that it resumes.
+        keeps_results: whether only the checkpoints of other runs must go.
 
     Raises:
         UsageError: another run is writing there.
@@ -146,13 +148,18 @@ def take_back(folder: Path, runs: Sequence[str]) -> list[str]:
     former = next((name for name in runs if name in owner.left), runs[0])
     left = owner.left.get(former, {})
     own = in_both(left, found.files)
-    said = [take(found, runs[0], found.owned - own), describe_kept(found, found.owned | own)]
+    outdated = {name for name in found.owned - own if not keeps_results or _is_checkpoint(name)}
+    said = [take(found, runs[0], outdated), describe_kept(found, outdated | own)]
     create_folders(folder, found.empty & {b"."})
     for aside in find_set_aside(folder, former):
         if names := in_both(left, list_files(aside)) - list_files(folder).keys():
             _move(aside, folder, names)
             said.append(f"the files of {former} are back in {folder}")
     return list(filter(None, said))
+
+
+def _is_checkpoint(name: bytes) -> bool:
+    return any(map(is_checkpoint_name, Path(os.fsdecode(name)).parts))
 
 
 def find_set_aside(folder: Path, run: str) -> list[Path]:
