@@ -37,6 +37,8 @@ from .past.loop import LoopPast
 from .restarted_files import guard_files
 from .resuming.first_steps import FirstStepsCheck
 from .resuming.resumption import Resumption
+from .resuming.variable_watch import VariableWatch
+from .resuming.variables import Variables
 from .script.model.modules import Modules
 from .script.optimizers.plateaus import PlateauMetrics
 from .script.optimizers.schedules import Schedules
@@ -91,8 +93,9 @@ def install() -> None:
     hide_hooks()
     bystanders.install()
     rank.install()
-    resumption = None if process is None else Resumption(rank, data, modules, process)
-    _install_features(rank, data, modules, settings, resumption)
+    variables = Variables(modules)
+    resumption = None if process is None else Resumption(rank, data, modules, process, variables)
+    _install_features(rank, data, modules, settings, variables, resumption)
     if process is not None and resumption is not None:
         FirstStepsCheck(rank, data.controller, process, lambda: resumption.is_exact).install()
     points.PLATEAU_STEP.set(Feature.SCHEDULES, PlateauMetrics(data.controller, rank.leader).step)
@@ -138,7 +141,12 @@ def _follow_objects(data: RankData, modules: Modules, schedules: Schedules) -> N
 
 
 def _install_features(
-    rank: Rank, data: RankData, modules: Modules, settings: Settings, resumption: Resumption | None
+    rank: Rank,
+    data: RankData,
+    modules: Modules,
+    settings: Settings,
+    variables: Variables,
+    resumption: Resumption | None,
 ) -> None:
     """Only turns import other features. All else that one needs of another is passed here."""
 
@@ -165,7 +173,11 @@ def _install_features(
     ).install()
     TurnLoop(rank, data, _say, is_forced=settings.options.divide == "turns").install()
     if not settings.is_dry_run:
-        LoopPast(rank, data, modules, check.paused, lambda: not accumulation.advances_generator, resumption).install()
+        watch = VariableWatch(rank, data.controller, variables)
+        watch.install()
+        LoopPast(
+            rank, data, modules, check.paused, lambda: not accumulation.advances_generator, watch, resumption
+        ).install()
         LastCheckpoint(settings, data.controller).install()
     if resumption is not None:
         resumption.install()

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -28,7 +28,6 @@ from .script.history.past import Past
 from .shared.checkpoints import is_checkpoint_name
 from .shared.features import Feature
 from .shared.import_watch import when_imported
-from .shared.logging import logger
 
 _TICK_SECONDS: Final = 0.02
 """The times of files come from a coarse clock."""
@@ -46,7 +45,8 @@ class CatchUpFiles:
         self._has_originals = self._log.config.is_needed_at_once
         self._has_undone = False
         self._created: set[Path] = set()
-        self._unchanged: set[Path] = set()
+        self._unchanged: dict[Path, float] = {}
+        """The files that a replay believes to have replaced, and when the run has done that."""
         guard.before_change = self._follow
         guard.on_creation = self._note_creation
         guard.keep = self._keep
@@ -101,8 +101,7 @@ class CatchUpFiles:
             self._paths.on_falling_behind()
         if has_caught_up and self._has_undone:
             self._undo()
-        self._name_created()
-        self._name_unchanged()
+        self._distrust_files()
         self._guard.since = time.time()
         time.sleep(_TICK_SECONDS)
         with self._guard.paused():
@@ -114,39 +113,22 @@ class CatchUpFiles:
         if self.is_behind:
             self._created.add(path)
 
-    def _name_created(self) -> None:
-        """Warn of the new files that were written too early. They must stay, since the script may count on them."""
-        created = [path for path in self._created if path.exists() and path.stat().st_mtime >= self._guard.since]
-        self._created = set()
-        if names := self._name_doubtful(created):
-            logger.warning(
-                f"the script of machine {self._data.controller.training.machine} has created {names} while it caught "
-                "up. A model or a metric in such a file is of a later step than the script says"
-            )
+    def _distrust_files(self) -> None:
+        """Tell the past which files were written too early, or were last written before the script was away.
 
-    def _name_unchanged(self) -> None:
-        """Warn of the files that a replaying script believes to have replaced, and that nothing checks or fetches."""
-        config = self._log.config
-        unfetched = [
-            path for path in self._unchanged if not (config.protects_setup and path.is_relative_to(config.root))
-        ]
-        self._unchanged = set()
-        names = self._name_doubtful(filter(self._is_private, unfetched))
-        if names and self._find_past().is_whole:
-            logger.warning(
-                f"{names} on machine {self._data.controller.training.machine} may be outdated after its restart. Save "
-                "such files in a folder, and name that with --output"
-            )
-
-    def _name_doubtful(self, paths: Iterable[Path]) -> str:
+        The former must stay, since the script may count on them. The leader's versions may yet replace both kinds.
+        """
         past = self._find_past()
-        names = sorted(os.path.relpath(path) for path in paths if not (past.checks(path) or past.rebuilds(path)))
-        return "".join(map(repr, names[:1])) + (f" and {len(names) - 1:,} more" if names[1:] else "")
+        created = [path for path in self._created if _find_time(path) >= self._guard.since]
+        outdated = [path for path, due in self._unchanged.items() if 0 < _find_time(path) < due - _TICK_SECONDS]
+        self._created = set()
+        self._unchanged = {}
+        past.distrust([path for path in (*created, *filter(self._is_private, outdated)) if not past.rebuilds(path)])
 
     def skips_save(self, path: Path) -> bool:
         """Return whether this existing model stays as it is, and note that."""
         if self.lacks_weights:
-            self._unchanged.add(path)
+            self._unchanged[path] = self._find_past().recorded_at
         return self.lacks_weights
 
     def _keep(self, path: Path) -> None:
@@ -154,7 +136,7 @@ class CatchUpFiles:
             self._has_originals = True
             self._log.add(path)
             if self.is_behind:
-                self._unchanged.add(path)
+                self._unchanged[path] = self._find_past().recorded_at
         elif not (self._find_past().is_whole or (self._knows_checkpoints and any(map(is_checkpoint_name, path.parts)))):
             self._log.add_to_archive(path)
 
@@ -204,6 +186,12 @@ def _guard_compiled_writers(guard: FileGuard, skips_save: Callable[[Path], bool]
     if sharing is not None:
         points.LOAD.set(Feature.SHARED_PATHS, share_paths(sharing).load)
     when_imported("h5py", lambda module: replace(module.File, "__init__", open_hdf5))
+
+
+def _find_time(path: Path) -> float:
+    with suppress(OSError):
+        return path.stat().st_mtime if path.is_file() else 0.0
+    return 0.0
 
 
 def _has_content(path: str | os.PathLike[str]) -> bool:

@@ -43,9 +43,7 @@ class Rank:
             return Resume(1)
 
         self.connection.sync = follow
-        self.model.sync(
-            Arrival(rank=0, ranks=1, global_step=1, steps=1), [self.optimizer], Companions(), is_alone=False
-        )
+        self.model.sync(Arrival(rank=0, ranks=1, global_step=1, steps=1), [self.optimizer], Companions())
 
 
 def flatten(tensors):

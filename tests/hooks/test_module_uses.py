@@ -124,6 +124,6 @@ def test_embeddings_and_the_factors_of_lora_are_named_so_that_the_outer_step_doe
     optimizer, rank = torch.optim.SGD(model.parameters()), RankModel(survey(model), connection, None, LoopTensors())
     rank.tensors.before_step("0", optimizer.param_groups)
     rank.edits.record()
-    rank.sync(Arrival(rank=0, ranks=1, global_step=1, steps=1), [optimizer], Companions(), is_alone=False)
+    rank.sync(Arrival(rank=0, ranks=1, global_step=1, steps=1), [optimizer], Companions())
     arrival = connection.sync.call_args.args[0]
     assert [arrival.names[name] for name in arrival.unequalized] == ["lora_A.weight", "words.weight"]

@@ -61,9 +61,8 @@ class Script:
     def __init__(self, make_scheduler):
         self.optimizer = torch.optim.SGD([torch.zeros(1)], 1.0)
         self.group = self.optimizer.param_groups[0]
-        self.deviations = []
         self.controller = SimpleNamespace(
-            training=SimpleNamespace(is_alone=False, machine=0, note_deviation=self.deviations.append),
+            training=SimpleNamespace(is_alone=False, machine=0),
             division=DIVISIONS["batches"],
             counter=SimpleNamespace(global_step=0, is_step_complete=True),
         )
@@ -71,7 +70,8 @@ class Script:
         schedules.add_optimizer(self.optimizer)
         self.scheduler = make_scheduler(self.optimizer)
         schedules.add_scheduler(self.scheduler)
-        self.state = OwnState(self.controller, schedules, lambda: None, "", shuffle=Mock(describe=str))
+        self.verdict = Mock()
+        self.state = OwnState(self.controller, schedules, lambda: None, "", self.verdict, shuffle=Mock(describe=str))
         self.histories = {}
 
     def train(self, steps):
@@ -97,7 +97,9 @@ def test_a_scheduler_goes_on_from_the_place_of_the_leaders_sync_point(is_in_step
     leader.train(4)
     script.state.receive(leader.histories[4, is_in_step])
     script.train(6)
-    assert script.group["lr"] == leader.group["lr"] and script.scheduler.last_epoch == 6 and not script.deviations
+    assert (
+        script.group["lr"] == leader.group["lr"] and script.scheduler.last_epoch == 6 and not script.verdict.fail.called
+    )
 
 
 def test_a_history_that_comes_late_sets_no_scheduler_back():
@@ -109,7 +111,7 @@ def test_a_history_that_comes_late_sets_no_scheduler_back():
     script.train(5)
     script.state.receive(leader.histories[4, True])
     script.train(1)
-    assert script.group["lr"] == leader.group["lr"] and len(script.deviations) == 1
+    assert script.group["lr"] == leader.group["lr"] and script.verdict.fail.call_count == 1
 
 
 def test_a_resume_keeps_the_longer_schedule_that_the_user_has_chosen():

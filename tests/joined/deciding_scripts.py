@@ -12,10 +12,12 @@ import random
 import signal
 import sys
 import time
+from array import array
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+import kept_states
 import numpy as np
 import torch
 import torch.nn.functional as F
@@ -43,6 +45,7 @@ class Training:
     metric: str = "item"
     decay: str = "plateau"
     keeps: str = "file"
+    states: tuple = ()
     best_epoch: int = 5
     victims: tuple = (1, 0)
     failure_at: int = 35
@@ -73,6 +76,7 @@ def draw(seed):
         best_epoch=rng.randint(3, 9),
         victims=rng.choice([(0,), (0, 1), (1, 0), (1, 1)]),
         failure_at=rng.randint(3 * steps + 1, 5 * steps),
+        states=tuple(rng.sample([kind.__name__ for kind in kept_states.OF_CALLBACKS], rng.randint(0, 2))),
     )
 
 
@@ -182,7 +186,7 @@ class Loop:
         self.accelerator = None
         self.kept = []
         self.averaged = torch.optim.swa_utils.AveragedModel(self.model) if T.twist == "averaged module" else None
-        self.average = [p.detach().clone() for p in self.model.parameters()]
+        self.states = kept_states.Habits(T.states, self.model)
         if T.loop == "accelerate":
             from accelerate import Accelerator
 
@@ -212,12 +216,10 @@ class Loop:
             count += len(x)
             if T.twist == "kept tensors":
                 self.kept.append(logits.detach().max())
-            if T.twist == "average":
-                pairs = zip(self.average, self.model.parameters(), strict=True)
-                self.average = [0.9 * average + 0.1 * p.data for average, p in pairs]
             if has_stepped and self.averaged:
                 self.averaged.update_parameters(self.model)
             if has_stepped:
+                self.states.after_step()
                 FATE.on_step(FATE.step + 1)
         return float(total / count)
 
@@ -273,7 +275,8 @@ def main():
     for epoch in range(len(history), 100):
         trained = loop.train_epoch()
         loss = evaluate(loop.averaged or loop.forward, held_out) + 10 * abs(epoch - T.best_epoch)
-        if loss < best:
+        loop.states.after_evaluation(is_best := bool(loss < best))
+        if is_best:
             best = loss
             waited = 0
             Path(f"best-epoch-{MACHINE}").write_text(str(epoch))
@@ -296,7 +299,8 @@ def main():
             sys.exit("the disk is full")
     last = copy.deepcopy(loop.model.state_dict())
     loop.model.load_state_dict(copied or torch.load(folder / "best.pt"))
-    results = {"history": history, "best": float(best), "kept": [*map(float, loop.kept)], "last": last, **WORK}
+    results = {"history": history, "best": float(best), "kept": [*map(float, loop.kept)], "last": last}
+    results |= {"states": loop.states.report(), **{name: list(steps) for name, steps in WORK.items()}}
     torch.save({"weights": loop.model.state_dict(), "restarted_at": FATE.restarted_at, **results}, f"{MACHINE}.pt")
     torch.save(last, folder / "last.pt")
 
@@ -306,7 +310,7 @@ if __name__ == "__main__":
     changes = dict(option.split("=") for option in sys.argv[3:])
     T = replace(draw(int(sys.argv[1])), **{name: ast.literal_eval(value) for name, value in changes.items()})
     FATE = Fate()
-    WORK = {"computed": [], "loaded": []}
+    WORK = {"computed": array("q"), "loaded": array("q")}  # (no restart brings these back)
     if "FORKED" in os.environ and MACHINE != "alone":  # (a fork runs no sitecustomize)
         from stretto.hooks.install import install
 

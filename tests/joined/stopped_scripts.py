@@ -19,16 +19,20 @@ from collections import defaultdict
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+import kept_states
 import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
+HARNESS = {}
+"""The test's own variables. They differ by job, and must not explain a difference."""
 WORDS = 12
 CLASSES = 4
 MODEL_HABITS = ["norm", "dropout", "hook", "statistics hook", "counter", "penalty", "memory", "hidden state"]
 LOOP_HABITS = ["average", "accumulates", "clips", "predictions", "best copy", "mixes", "metric", "plateau"]
+OUTPUT_HABITS = ["center", "bank", "confusion"]
 FILE_HABITS = ["dated log", "open log", "logging", "checkpoint", "rotates", "best file", "history", "events"]
 
 
@@ -37,6 +41,7 @@ class Training:
     loop: str = "plain"
     trainings: str = "one"
     habits: tuple = ()
+    keeps: tuple = ()
     folder: str = "fixed"
     lengths_vary: bool = False
     augments: str = ""
@@ -63,7 +68,7 @@ def draw(seed):
         habits = [one for one in habits if one not in ("hidden state", "statistics hook")]
         habits += rng.sample(["checkpoint", "best file", "outer variable", "open log", "metric"], rng.randint(1, 3))
     workers = rng.choice([0, 0, 2]) * (loop != "by hand")
-    return Training(
+    training = Training(
         loop=loop,
         trainings=rng.choice(["one"] * 4 + ["teacher", "folds", "processes"]),
         habits=tuple(habits),
@@ -77,25 +82,29 @@ def draw(seed):
         epochs=rng.randint(3, 5),
         samples=rng.randint(100, 160),
     )
+    kinds = [*kept_states.HABITS] if is_plain else [kind.__name__ for kind in kept_states.OF_CALLBACKS]
+    keeps = rng.sample(kinds, rng.randint(0, 2))
+    more = rng.sample(OUTPUT_HABITS, rng.randint(0, 1)) * is_plain
+    return replace(training, keeps=tuple(keeps), habits=(*training.habits, *more))
 
 
 def count(letter):
-    if "TALLY" in os.environ:
-        os.write(int(os.environ["TALLY"]), letter)
+    if "TALLY" in HARNESS:
+        os.write(int(HARNESS["TALLY"]), letter)
 
 
 def pass_moment():
     """The test stops the script soon after the moment that it has chosen. That may be in a replay."""
-    if RANK or "STOP_AT" not in os.environ:
+    if RANK or "STOP_AT" not in HARNESS:
         return
-    marks = Path(os.environ["MARKS"])
-    os.write(int(os.environ["MOMENTS"]), b".")
-    if os.fstat(int(os.environ["MOMENTS"])).st_size == int(os.environ["STOP_AT"]):
+    marks = Path(HARNESS["MARKS"])
+    os.write(int(HARNESS["MOMENTS"]), b".")
+    if os.fstat(int(HARNESS["MOMENTS"])).st_size == int(HARNESS["STOP_AT"]):
         os.mkfifo(marks / "stop")  # (no hook follows that)
-        if os.environ["STOP_BY"] == "crash":
+        if HARNESS["STOP_BY"] == "crash":
             os.kill(os.getpid(), signal.SIGKILL)
-    is_stopping = (marks / "stop").exists() and os.environ["STOP_BY"] != "crash"
-    time.sleep(0.1 if is_stopping else float(os.environ["PAUSE"]))
+    is_stopping = (marks / "stop").exists() and HARNESS["STOP_BY"] != "crash"
+    time.sleep(0.1 if is_stopping else float(HARNESS["PAUSE"]))
 
 
 class Words(Dataset):
@@ -129,7 +138,7 @@ class Model(nn.Module):
 
     def forward(self, words, sizes, hidden=None):
         count(b"C")
-        time.sleep(float(os.environ.get("PASS_SECONDS", "0")))
+        time.sleep(float(HARNESS.get("PASS_SECONDS", "0")))
         x = self.body(self.norm(self.table(words).sum(1) * sizes)).tanh()
         if "counter" in T.habits and self.training:
             self.calls += 1
@@ -186,6 +195,25 @@ class Accuracy(nn.Module):
 
     def compute(self):
         return self.right / self.seen
+
+
+class KeptOutputs:
+    """What a loop keeps of its outputs through all epochs."""
+
+    def __init__(self):
+        self.center, self.bank = torch.zeros(CLASSES), []
+        self.confusion = torch.zeros(CLASSES, CLASSES)
+
+    def shift(self, logits):
+        return logits - self.center - (0.1 * self.bank[len(self.bank) // 3].mean(0) if self.bank else 0)
+
+    def add(self, logits, labels):
+        if "center" in T.habits:
+            self.center = 0.9 * self.center + 0.1 * logits.mean(0)
+        if "bank" in T.habits:
+            self.bank.append(logits)
+        if "confusion" in T.habits:
+            self.confusion.data.index_put_((labels, logits.argmax(1)), torch.ones(()), accumulate=True)
 
 
 def hard(labels):
@@ -275,6 +303,7 @@ def train_plainly(model, data, held_out, folder, name):  # noqa: PLR0912
     average = Model(model.body.in_features)
     loader, files, accuracy = make_loader(data, trains=True), Files(folder, name), Accuracy()
     history, best, first, step, hidden = [], float("inf"), 0, 0, None
+    kept, outputs = kept_states.Habits(T.keeps, model), KeptOutputs()
     if "checkpoint" in T.habits and (folder / f"{name}-last.pt").exists():
         last = torch.load(folder / f"{name}-last.pt")
         model.load_state_dict(last["model"])
@@ -289,11 +318,12 @@ def train_plainly(model, data, held_out, folder, name):  # noqa: PLR0912
                 sums["share"] += share
             logits, state = trained(batch["words"], sizes, hidden)
             hidden = state.detach() if "hidden state" in T.habits else None
-            loss = find_loss(model, logits, batch["labels"])
+            loss = find_loss(model, outputs.shift(logits), batch["labels"])
             loss.backward()
             if "accumulates" not in T.habits or number % 2 == 0:
                 norm = nn.utils.clip_grad_norm_(model.parameters(), 1.0) if "clips" in T.habits else 0
                 optimizer.step()
+                kept.after_step()
                 optimizer.zero_grad()
                 sums["norm"] += float(norm)
             if "average" in T.habits:
@@ -303,6 +333,7 @@ def train_plainly(model, data, held_out, folder, name):  # noqa: PLR0912
             files.after_step(step := step + 1, loss, batch)
             count(b"<%d>" % step)
             sums["loss"] += loss.item()
+            outputs.add(logits.detach(), hard(batch["labels"]))
             sums["right"] += (logits.argmax(1) == hard(batch["labels"])).sum().item()
             if "predictions" in T.habits:
                 predictions.append((logits.detach().softmax(1).cpu(), batch["labels"]))
@@ -322,7 +353,8 @@ def train_plainly(model, data, held_out, folder, name):  # noqa: PLR0912
         history.append(numbers := {key: round(x, 6) for key, x in sums.items()})
         if "plateau" in T.habits and T.ranks == 1:
             schedule.step(sums["held out"])
-        if sums["held out"] + epoch % 2 < best:
+        kept.after_evaluation(is_best := sums["held out"] + epoch % 2 < best)
+        if is_best:
             best = sums["held out"]
             best_state = copy.deepcopy(model.state_dict()) if "best copy" in T.habits else None
             if "best file" in T.habits and not RANK:
@@ -335,7 +367,7 @@ def train_plainly(model, data, held_out, folder, name):  # noqa: PLR0912
         model.load_state_dict(torch.load(folder / f"{name}-best.pt"))
     elif "best copy" in T.habits and T.ranks == 1:
         model.load_state_dict(best_state)
-    return history
+    return [*history, kept.report(), outputs.confusion]
 
 
 def train_with_trainer(model, data, held_out, folder, name):
@@ -352,11 +384,20 @@ def train_with_trainer(model, data, held_out, folder, name):
             return {"loss": find_loss(self.model, logits, labels), "logits": logits}
 
     class Notes(TrainerCallback):
+        def __init__(self):
+            self.best = float("inf")
+            vars(self).update({name: kept_states.HABITS[name](model) for name in T.keeps})
+
         def on_step_end(self, args, state, control, **_):
+            for habit in T.keeps:
+                getattr(self, habit).after_step()
             count(b"<%d>" % state.global_step)
             pass_moment()
 
         def on_evaluate(self, args, state, control, metrics, **_):
+            for habit in T.keeps:
+                getattr(self, habit).after_evaluation(metrics["eval_loss"] < self.best)
+            self.best = min(self.best, metrics["eval_loss"])
             if "outer variable" in T.habits:
                 EVALUATIONS.append(metrics["eval_loss"])
             if "open log" in T.habits:
@@ -381,10 +422,11 @@ def train_with_trainer(model, data, held_out, folder, name):
         use_cpu=True,
         disable_tqdm=True,
     )
-    trainer = Trainer(Task(), arguments, pad, data, held_out.dataset, callbacks=[Notes()])
+    trainer = Trainer(Task(), arguments, pad, data, held_out.dataset, callbacks=[notes := Notes()])
     loss = trainer.train(get_last_checkpoint(arguments.output_dir) if "checkpoint" in T.habits else None).training_loss
     kept = ("loss", "eval_loss", "grad_norm", "learning_rate", "total_flos")
-    return [loss, *EVALUATIONS, *({key: entry.get(key) for key in kept} for entry in trainer.state.log_history)]
+    logs = [{key: entry.get(key) for key in kept} for entry in trainer.state.log_history]
+    return [loss, *EVALUATIONS, *logs, [getattr(notes, name).report() for name in T.keeps]]
 
 
 def train_with_lightning(model, data, held_out, folder, name):
@@ -418,11 +460,19 @@ def train_with_lightning(model, data, held_out, folder, name):
             return torch.optim.Adam(self.parameters(), 0.02)
 
     class Notes(Callback):
+        def __init__(self):
+            self.best = float("inf")
+            self.kept = kept_states.Habits(T.keeps, model)
+
         def on_train_batch_end(self, trainer, *_):
+            self.kept.after_step()
             count(b"<%d>" % trainer.global_step)
             pass_moment()
 
         def on_validation_end(self, trainer, _):
+            loss = trainer.callback_metrics["held_out"].item()
+            self.kept.after_evaluation(loss < self.best)
+            self.best = min(self.best, loss)
             if "outer variable" in T.habits:
                 EVALUATIONS.append(trainer.callback_metrics["held_out"].item())
             if "open log" in T.habits:
@@ -435,14 +485,14 @@ def train_with_lightning(model, data, held_out, folder, name):
         accelerator="cpu",
         logger=CSVLogger(folder, name, flush_logs_every_n_steps=20),
         log_every_n_steps=5,
-        callbacks=[Notes(), saver],
+        callbacks=[notes := Notes(), saver],
         enable_progress_bar=False,
         enable_model_summary=False,
     )
     trainer.fit(task := Task(), make_loader(data, trains=True), held_out)
     if "best file" in T.habits:
         task.load_state_dict(torch.load(saver.best_model_path)["state_dict"])
-    return [*EVALUATIONS, {key: x.item() for key, x in trainer.callback_metrics.items()}]
+    return [*EVALUATIONS, {key: x.item() for key, x in trainer.callback_metrics.items()}, notes.kept.report()]
 
 
 def choose_folder():
@@ -510,7 +560,7 @@ def run_children(variants):
     """Be the shell script, or torchrun. Return the exit code."""
     from support.forked import ForkedPopen
 
-    descriptors = [int(os.environ[name]) for name in ("TALLY", "MOMENTS") if name in os.environ]
+    descriptors = [int(HARNESS[name]) for name in ("TALLY", "MOMENTS") if name in HARNESS]
     children = [
         ForkedPopen([sys.executable, *sys.argv, *words], env=os.environ | environ, pass_fds=descriptors)
         for words, environ in variants
@@ -528,9 +578,11 @@ def run_children(variants):
 def begin():
     """Open the files by which the test follows this process."""
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    HARNESS.update(os.environ.copy())
     for variable in ("TALLY", "MOMENTS"):
-        if f"{variable}_FILE" in os.environ and variable not in os.environ:
-            os.environ[variable] = str(os.open(os.environ[f"{variable}_FILE"], os.O_WRONLY | os.O_APPEND))
+        if f"{variable}_FILE" in HARNESS and variable not in HARNESS:
+            file = os.open(HARNESS[f"{variable}_FILE"], os.O_WRONLY | os.O_APPEND)
+            HARNESS[variable] = os.environ[variable] = str(file)
 
 
 def install_hooks():
@@ -548,7 +600,7 @@ if __name__ == "__main__":
     if T.trainings == "processes" and T.part < 0:
         sys.exit(run_children([(["part=0"], {})]) or run_children([(["part=1"], {})]))
     if T.ranks > 1 and "RANK" not in os.environ:
-        store = Path(os.environ["MARKS"], f"store-{os.getpid()}-{T.part}")
+        store = Path(HARNESS["MARKS"], f"store-{os.getpid()}-{T.part}")
         ranks = [
             ([], {"RANK": str(rank), "LOCAL_RANK": str(rank), "RENDEZVOUS": f"file://{store}"})
             for rank in range(T.ranks)

@@ -1,4 +1,4 @@
-"""A loop without resume code gets its past back after a restart, or says that it has not."""
+"""A loop without resume code gets its past back after a restart, or else does not supply the result."""
 
 import re
 import sys
@@ -14,7 +14,7 @@ from test_joined_runs import join as join
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 FILE = deciding_scripts.__file__
-WARNING = "may have a wrong best model or history"
+WARNING = "cannot supply the result"
 BEST_STEP = 48
 """A script that fails here misses its best model, however soon it is back."""
 OUTPUT = "--output=out-{machine}"
@@ -22,13 +22,13 @@ OUTPUT = "--output=out-{machine}"
 
 @pytest.fixture
 def restart(join):
-    def run(*options, seed=0, **changes):
+    def run(*options, seed=0, code=0, **changes):
         training = replace(deciding_scripts.draw(seed), **changes)
         print(training)
         if training.loop == "accelerate":
             pytest.importorskip("accelerate")
         ended = join(str(seed), *(options or [OUTPUT]), file=FILE, **changes)
-        assert ended.code == 0 and len(list(Path().glob("died-*"))) == len(training.victims)
+        assert ended.code == code and len(list(Path().glob("died-*"))) == len(training.victims)
         return ended
 
     return run
@@ -56,13 +56,13 @@ def assert_has_past(ended):
         assert history[1][0] == pytest.approx(read_log(machine)[1][0], rel=1e-5)
     assert Path("best-epoch-0").read_text() == Path("best-epoch-1").read_text()
     assert ended.has_one_model() and ended.saved(0)["best"] == ended.saved(1)["best"]
-    assert WARNING not in ended.said and "could not get" not in ended.said
+    assert WARNING not in ended.said
 
 
 def assert_trains_as_alone(ended, alone):
     joined = ended.saved(0)
     assert [rate for *_, rate in joined["history"]] == [rate for *_, rate in alone["history"]]
-    for name in ("weights", "last"):
+    for name in ("weights", "last", "states"):
         torch.testing.assert_close(joined[name], alone[name], rtol=0, atol=1e-3 if CLAIM in ended.said else 0.3)
 
 
@@ -106,28 +106,44 @@ def test_short_slices_are_still_taken_over_after_the_loss_was_tested_again(resta
     assert CLAIM in restart(twist="compiled loss", accumulate=1, victims=(0,), failure_at=68).said
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
-    ("changes", "cause"),
+    "changes",
     [
-        ({"keeps": "copy", "failure_at": BEST_STEP}, "its copy of the weights is from a later step"),
-        ({"twist": "average"}, "its moving average lacks"),
-        ({"twist": "other reads"}, "reads other tensors"),
-        ({"twist": "large read"}, "was not recorded"),
-        ({"twist": "kept tensors", "accumulate": 1}, "uses a tensor from the steps"),
+        {"keeps": "copy", "failure_at": BEST_STEP},
+        {"states": ("AverageOfState", "BestParameters"), "failure_at": BEST_STEP},
+        {"states": ("Lookahead", "AverageThroughData"), "accumulate": 1},
+        {"twist": "kept tensors", "accumulate": 1},
     ],
     ids=str,
 )
-def test_a_script_that_cannot_get_its_past_says_so_and_the_run_makes_no_claim(restart, changes, cause):
-    said = restart(**changes).said
-    assert cause in said and f"the result {WARNING}" in said and CLAIM not in said
+def test_what_a_loop_keeps_in_memory_outlives_the_restarts_of_both_scripts(restart, changes):
+    ended = restart(**changes)
+    assert_has_past(ended)
+    assert_trains_as_alone(ended, train_alone(**changes))
+    assert CLAIM in ended.said and len(ended.saved(0)["kept"]) == len(ended.saved(1)["kept"])
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    ("twist", "cause"), [("other reads", "it reads other tensors"), ("large read", "a value that it reads was not")]
+)
+def test_a_script_that_cannot_get_its_past_leaves_the_result_to_one_that_has_it(restart, twist, cause):
+    said = restart(twist=twist, victims=(0,)).said
+    assert f"machine 0 {WARNING}, because {cause}" in said and "the result is that of machine 1" in said
+
+
+def test_the_run_fails_and_keeps_its_save_when_no_script_has_its_past(restart):
+    said = restart(twist="large read", code=5).said
+    assert "no script is left that has its whole past" in said and "has finished" not in said
+    assert not [*Path().glob("[01].pt")]
 
 
 def test_a_script_that_lacks_its_best_file_leaves_the_result_to_one_that_has_it(restart):
     said = restart("--divide=auto", twist="pickles", failure_at=BEST_STEP).said
     assert "'out-1/best.pickle' on machine 1 may be outdated" in said
-    assert "'out-1/best.pt' is not what the run has saved" in said
-    assert "the result is that of machine 0" in said and f"the result {WARNING}" not in said
+    assert "'out-1/best.pt' is not what the run has written" in said
+    assert "the result is that of machine 0" in said
 
 
 @pytest.mark.sampled(1)

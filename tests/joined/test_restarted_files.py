@@ -39,7 +39,7 @@ def make_training():
     return train_epoch
 
 
-def overfit(machine, patience=99, improves_in=None, reads_more=False):
+def overfit(machine, patience=99, invents=False):
     """The first epoch is the best. All scripts fail once, after the sixth."""
     out = Path(f"out-{machine}")
     shutil.rmtree(out / "samples", ignore_errors=True)
@@ -50,16 +50,14 @@ def overfit(machine, patience=99, improves_in=None, reads_more=False):
         if epoch == 7 and not Path("again").exists():
             sys.exit(1)
         loss = train_epoch()
-        if reads_more and Path("again").exists():
-            torch.ones(()).item()
         print(epoch, file=log)
         (out / "samples" / str(epoch)).mkdir()
         (out / "samples" / str(epoch) / "loss").write_text(str(loss))
         assert ARCHIVE not in os.listdir(out)
         torch.save(epoch, out / "last.pt")
-        if epoch == 3 and Path("again").exists():
+        if epoch == 3 and invents and Path("again").exists():
             torch.save(loss, out / "third.pt")
-        if epoch in (1, improves_in):
+        if epoch == 1:
             torch.save(loss, out / "best.pt")
             (out / "best.pkl").write_bytes(pickle.dumps(loss))
             torch.save(loss, out / "new")
@@ -118,7 +116,7 @@ def resume(join, monkeypatch, tmp_path):
 def test_what_a_script_writes_before_it_has_caught_up_replaces_no_file(resume, division):
     before, ended = resume(division)
     assert ended.code == 0 and read_best() == before
-    assert torch.load("out-0/last.pt") == 8 and "'out-0/third.pt' is not what the run has saved" in ended.said
+    assert torch.load("out-0/last.pt") == 8
     # If the lead passes to machine 1, its archive is copied here too.
     undone = list(Path("out-0", ARCHIVE).glob("*/while-catching-up/best.pt"))
     assert bool(undone) == (division == "--divide=epochs"), "there, the script has trained that model"
@@ -126,12 +124,10 @@ def test_what_a_script_writes_before_it_has_caught_up_replaces_no_file(resume, d
     assert Path("out-0/log").read_text().split()[-1] == "8", "a file that the script holds open stays its own"
 
 
-def test_a_file_that_it_replaces_afterward_without_its_past_is_kept_and_named(resume):
-    before, ended = resume("--strategy=allreduce", improves_in=7, reads_more=True)
-    for path in Path().glob("out-0/best.*"):
-        kept = {copy.read_bytes() for copy in Path("out-0", ARCHIVE).glob(f"*/{path.name}")}
-        assert kept == {before[path]} and path.read_bytes() != before[path]
-    assert ended.code == 0 and "an earlier one: 'best.pkl', 'best.pt'," in ended.said
+def test_a_run_fails_rather_than_end_with_a_file_that_a_replay_has_invented(resume):
+    before, ended = resume("--strategy=allreduce", invents=True)
+    assert ended.code == 5 and "'out-0/third.pt' is not what the run has written" in ended.said
+    assert read_best() == before and RunFolder("run", 0).has_saved_state
 
 
 @DIVISIONS

@@ -1,5 +1,6 @@
-"""Killed at random moments, with or without its disk, a script ends as it does alone, or the run says what differs.
+"""Killed at random moments, with or without its disk, a script ends with its own weights, files and numbers.
 
+No job may fail, and none may begin the training again because it lacks some state.
 ``STRETTO_TEST_SEEDS=1000:1200`` draws other trainings and other stops.
 """
 
@@ -29,4 +30,5 @@ def test_a_stopped_script_ends_with_the_weights_files_and_numbers_that_it_has_al
     training.finish(*stops)
     record_property("replays", training.said.count("replays its"))
     assert not training.list_differences()
-    assert training.claims_match
+    assert training.claims_match and "the training begins again" not in training.said
+    assert "is not the training that" not in training.said

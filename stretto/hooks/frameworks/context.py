@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from ..data.lazy_loading import Deferral
 from ..data.rank_data import RankData
+from ..script.history.verdict import LOST_STATE, LOST_TRAINING
 from ..script.rank import Rank
 from ..settings import Options
 from ..shared.checkpoints import is_checkpoint_name, is_whole, list_whole, read_step
@@ -150,10 +151,7 @@ class AdapterContext:
         if step is not None and step > self._skipped_step:
             self._skipped_step = 0
         if self._skipped_step and self.controller.orders.may_save:
-            self._say_of_this_script(
-                "this script has skipped evaluations, and no machine has their results. Its best checkpoint and its "
-                "early stopping do not consider them"
-            )
+            self.rank.verdict.fail(LOST_STATE.format("the results of the evaluations that it has skipped"))
         return step == self.controller.counter.global_step
 
     def share_ending(self) -> None:
@@ -161,13 +159,7 @@ class AdapterContext:
         if self.rank.history.is_past():
             self._skipped_step = 0
         if self.rank.history.is_past() and not self.rank.past.has_finished_model:
-            if self.rank.past.continues_save:  # (no other machine has the right result)
-                self.rank.publish_false_past()
-            self._say_of_this_script(
-                "this script has fast-forwarded through a training that the run had finished. It has its metrics, but "
-                "may lack its last weights. A model that the script saves now may be wrong, unless it loads a "
-                "checkpoint first"
-            )
+            self.rank.verdict.fail(LOST_TRAINING)
 
     def check_best(self, path: str | None) -> None:
         """At the end of a training, the framework or the script may load its best checkpoint.

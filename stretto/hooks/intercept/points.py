@@ -16,10 +16,20 @@ from .dispatch import AuditEvents, Backward, Event, ModuleCall, Point
 
 # A step, from its batch to its end
 
-BATCH = Event(order=[Feature.LOSS_WEIGHTS, Feature.TAKEOVER, Feature.FIRST_STEPS, Feature.REPLAY, Feature.TURN_TAKING])
+BATCH = Event(
+    order=[
+        Feature.KEPT,
+        Feature.LOSS_WEIGHTS,
+        Feature.TAKEOVER,
+        Feature.FIRST_STEPS,
+        Feature.REPLAY,
+        Feature.TURN_TAKING,
+    ]
+)
 MODULE_CALL = ModuleCall(
     "torch.nn:Module.__call__",  # Not for the layers inside a model.
     order=[
+        Feature.KEPT,  # Hides the inside of a model from the mode that follows the loop, and labels the outputs.
         Feature.RESUME,  # After a finished training, gives the script its models again.
         Feature.FIRST_STEPS,  # In the first steps of a training, measures the inputs.
         Feature.REPLAY,  # In a skipped step, returns placeholders instead of proceeding.
@@ -33,11 +43,12 @@ MODULE_CALL = ModuleCall(
 BACKWARD = Backward(
     "torch.autograd:backward",  # What loss.backward() calls. A pass during another one has no handlers.
     order=[
+        Feature.KEPT,  # Hides the pass from the mode that follows the loop, as it does in the functions below.
         # Proceeds, and then records the script's loss, or in a replay gives it the recorded value. A skipped step does
         # not proceed: its pass ends at the placeholders, and .grad gets an earlier value, which is never applied.
         Feature.REPLAY,
-        # Proceeds, and now and then notes the variables that the script's hooks change.
-        Feature.RESUME,
+        # Proceeds, and notes the variables that the script's hooks change.
+        Feature.VARIABLES,
         # Does not proceed in another machine's turn, and .grad gets an earlier value, which is never applied. Of a
         # machine's several turns in one cycle, it keeps the gradients until the last one.
         Feature.TURN_TAKING,
@@ -63,25 +74,30 @@ BACKWARD_END = Event(order=[Feature.FIRST_STEPS, Feature.TURN_TAKING])  # RANK f
 # sum. RANK notes the unscaled loss, checks what is clipped, and counts a step that the scaler skips.
 SCALE = Point("torch.amp:GradScaler.scale", order=[Feature.REPLAY, Feature.RANK])
 SHARDED_SCALE = Point("torch.distributed.fsdp.sharded_grad_scaler:ShardedGradScaler.scale", order=[Feature.RANK])
-UNSCALE = Point("torch.amp:GradScaler.unscale_", order=[Feature.REPLAY, Feature.TURN_TAKING, Feature.MICRO_BATCHES])
+UNSCALE = Point(
+    "torch.amp:GradScaler.unscale_", order=[Feature.KEPT, Feature.REPLAY, Feature.TURN_TAKING, Feature.MICRO_BATCHES]
+)
 CLIP_NORM = Point(
     "torch.nn.utils.clip_grad:clip_grad_norm_",
-    order=[Feature.REPLAY, Feature.TURN_TAKING, Feature.RANK],
+    order=[Feature.KEPT, Feature.REPLAY, Feature.TURN_TAKING, Feature.RANK],
     is_eager_only=True,
 )
 CLIP_VALUE = Point(
-    "torch.nn.utils.clip_grad:clip_grad_value_", order=[Feature.REPLAY, Feature.TURN_TAKING], is_eager_only=True
+    "torch.nn.utils.clip_grad:clip_grad_value_",
+    order=[Feature.KEPT, Feature.REPLAY, Feature.TURN_TAKING],
+    is_eager_only=True,
 )
 SCALER_STEP = Point(
     "torch.amp:GradScaler.step",
-    order=[Feature.FRAMEWORKS, Feature.REPLAY, Feature.TURN_TAKING, Feature.RANK, Feature.MICRO_BATCHES],
+    order=[Feature.KEPT, Feature.FRAMEWORKS, Feature.REPLAY, Feature.TURN_TAKING, Feature.RANK, Feature.MICRO_BATCHES],
 )
-SCALER_UPDATE = Point("torch.amp:GradScaler.update", order=[Feature.REPLAY, Feature.TURN_TAKING])
+SCALER_UPDATE = Point("torch.amp:GradScaler.update", order=[Feature.KEPT, Feature.REPLAY, Feature.TURN_TAKING])
 # The rank fires these from PyTorch's hooks around optimizer.step(). DIVISION chooses the features of the next step.
 BEFORE_UPDATE = Event(
-    order=[Feature.FILLING, Feature.RECORDING, Feature.TURN_TAKING, Feature.MICRO_BATCHES, Feature.REPLAY]
+    order=[Feature.KEPT, Feature.FILLING, Feature.RECORDING, Feature.TURN_TAKING, Feature.MICRO_BATCHES, Feature.REPLAY]
 )
-FIRST_UPDATE = Event(order=[Feature.FIRST_STEPS, Feature.RESUME])  # Follows if the optimizer has never made a step.
+# It follows if the optimizer has never made a step.
+FIRST_UPDATE = Event(order=[Feature.VARIABLES, Feature.FIRST_STEPS, Feature.RESUME])
 BEFORE_CLOSURE = Event(order=[Feature.RECORDING])  # Follows if the step has a closure.
 STEP_END = Event(
     order=[
@@ -95,15 +111,20 @@ STEP_END = Event(
     ]
 )
 AFTER_UPDATE = Event(order=[Feature.TURN_TAKING, Feature.REPLAY])
-BEFORE_FIRST_SYNC = Event(order=[Feature.MICRO_BATCHES, Feature.FIRST_STEPS, Feature.RESUME])
+BEFORE_FIRST_SYNC = Event(order=[Feature.VARIABLES, Feature.MICRO_BATCHES, Feature.FIRST_STEPS, Feature.RESUME])
 BEFORE_SYNC = Event(order=[Feature.RESUME])
-COPY_FOR_SAVE = Event(order=[Feature.RESUME])  # Inside a sync point, when the machine process takes the state.
+COPY_FOR_SAVE = Event(order=[Feature.RESUME, Feature.VARIABLES])  # When the machine process takes the state.
 BEFORE_SAVE = Event(order=[Feature.RESUME])  # Between two steps, where a sync point may follow.
 # Also after an update that needed no sync point.
 AFTER_SYNC = Event(order=[Feature.RESUME, Feature.REPLAY, Feature.TURN_TAKING, Feature.RECORDING, Feature.FILLING])
-EPOCH_END = Event(order=[Feature.FILLING, Feature.TURN_TAKING, Feature.RESUME, Feature.REPLAY])
-TRAINING_END = Event(order=[Feature.RESUME])  # Of a framework.
-ZERO_GRAD = Event("torch.optim:Optimizer.zero_grad", "torch.nn:Module.zero_grad", order=[Feature.RANK])
+EPOCH_END = Event(order=[Feature.FILLING, Feature.TURN_TAKING, Feature.REPLAY])
+TRAINING_END = Event(order=[Feature.RESUME, Feature.REPLAY, Feature.VARIABLES])  # Of a framework.
+ZERO_GRAD = Point(
+    "torch.optim:Optimizer.zero_grad",
+    "torch.nn:Module.zero_grad",
+    order=[Feature.KEPT, Feature.RANK],
+    is_eager_only=True,
+)
 
 # Modules, optimizers and schedulers
 
@@ -124,6 +145,7 @@ NEW_OPTIMIZER = Event(
         Feature.FILE_GUARD,
         Feature.RESUME,
         Feature.FIRST_STEPS,
+        Feature.VARIABLES,
     ],
 )
 LOADED_OPTIMIZER = Event("torch.optim:Optimizer.__setstate__", order=[Feature.RANK, Feature.REPLAY])
@@ -141,13 +163,15 @@ _LOADER = "torch.utils.data:DataLoader"
 _STATEFUL = "torchdata.stateful_dataloader:StatefulDataLoader"
 _ITERATOR = "torch.utils.data.dataloader:_BaseDataLoaderIter"
 LOADER_INIT = Point(f"{_LOADER}.__init__", f"{_STATEFUL}.__init__", order=[Feature.DATA])
-LOADER_ITER = Point(f"{_LOADER}.__iter__", f"{_STATEFUL}.__iter__", order=[Feature.RESUME, Feature.DATA])
+LOADER_ITER = Point(f"{_LOADER}.__iter__", f"{_STATEFUL}.__iter__", order=[Feature.KEPT, Feature.RESUME, Feature.DATA])
 LOADER_LEN = Point(f"{_LOADER}.__len__", order=[Feature.DATA])
 OWN_LOADER_LEN = Point(order=[Feature.DATA])  # Of the script's subclasses.
 INDEX_SAMPLER = Point(f"{_LOADER}._index_sampler", order=[Feature.RESUME, Feature.DATA])
 GET_ITERATOR = Point(f"{_LOADER}._get_iterator", order=[Feature.DATA, Feature.RESUME])
 ITERATOR_INIT = Point(f"{_ITERATOR}.__init__", order=[Feature.REPLAY, Feature.RESUME, Feature.DATA])
-NEXT_BATCH = Point(f"{_ITERATOR}.__next__", order=[Feature.FILLING, Feature.REPLAY, Feature.RESUME, Feature.DATA])
+NEXT_BATCH = Point(
+    f"{_ITERATOR}.__next__", order=[Feature.KEPT, Feature.FILLING, Feature.REPLAY, Feature.RESUME, Feature.DATA]
+)
 NEXT_INDEX = Point(f"{_ITERATOR}._next_index", order=[Feature.REPLAY, Feature.RESUME])
 FETCH = Point(
     "torch.utils.data._utils.fetch:_MapDatasetFetcher.fetch", order=[Feature.REPLAY, Feature.RESUME, Feature.DATA]

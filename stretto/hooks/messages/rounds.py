@@ -338,7 +338,6 @@ class Resume(Message):
         last_full_sync: the latest step after which the active replicas have made a full sync.
         all_reduces: whether each step has an all-reduce.
         record: what the script is to read in the steps or epochs that it repeats.
-        has_predecessor: whether another script was training when this one was admitted.
         is_alone, is_undivided: see :class:`~stretto.hooks.step.training.ScriptTraining`.
         turns_since: the step in which the machines have first taken turns.
         measures_noise: whether the gradient noise decides on turns, so that the rank must measure it.
@@ -359,7 +358,6 @@ class Resume(Message):
     last_full_sync: int = 0
     all_reduces: bool = False
     record: tuple[RecordPiece, ...] = ()
-    has_predecessor: bool = False
     shortening: float = 1.0
     averages_weights: bool = False
     is_alone: bool = False

@@ -5,7 +5,8 @@ A script learns of its training only by reading tensors. Start with ``loop``.
 1. While it trains, its reads go into a *record* (``reads``, ``record``), which all machines keep.
 2. While it fast-forwards, it *replays*: each read returns the recorded value (``replay``).
 3. So nothing needs to be computed (``skipping``, ``stand_ins``), loaded (``batches``) or shown (``output``).
-4. What a replay cannot bring back is reported (``verdict``): other reads, ``copies`` of weights, and ``saves``.
+4. At the place of the save, it gets the tensors and variables that it keeps (``own_tensors``, ``loop_state``).
+5. If it needs anything else, it does not supply the result (``script/history/verdict.py``).
 
 The third only saves time, so it yields to any doubt.
 

@@ -14,8 +14,8 @@ from ..script.link.connection import MachineConnection
 from ..script.optimizers.transfer import SAVED_STEP
 from ..settings import Settings
 from ..shared.features import Feature
+from ..shared.logging import logger
 from ..step.controller import StepController
-from .verdict import ONLY_CHECKPOINT, Verdict
 
 
 class LastCheckpoint:
@@ -45,6 +45,5 @@ class LastCheckpoint:
 
     def _on_exit(self) -> None:
         if self._step and os.getpid() == self._pid and not (self._has_trained or hasattr(sys, "last_value")):
-            connection = MachineConnection(self._settings.address)
-            connection.publish_steps(self._step)
-            Verdict(self._settings.machine, connection.publish_false_past).fail(ONLY_CHECKPOINT)
+            MachineConnection(self._settings.address).publish_steps(self._step)
+            logger.warning("the script has made no step after its own checkpoint, and so knows only what that has")

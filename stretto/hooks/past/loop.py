@@ -5,50 +5,59 @@ from __future__ import annotations
 import copy
 import os
 import time
-from collections.abc import Callable, Container, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Collection, Container, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from threading import get_ident
 from typing import Any, Final
 
 import torch
 from torch import Tensor
-from torch.multiprocessing.reductions import StorageWeakRef
 
 from ..data.passes import Pass
 from ..data.rank_data import RankData
 from ..intercept import points
-from ..intercept.patch import Function, skip
+from ..intercept.patch import Function
 from ..intercept.tensors import force_eager
 from ..messages.leader import RecordPiece
 from ..resuming.resumption import Resumption
+from ..resuming.variable_watch import VariableWatch
 from ..script.history.past import Past
+from ..script.history.verdict import LOST_STATE, NO_RECORD
 from ..script.model.modules import Modules
 from ..script.rank import Rank
 from ..shared.features import Feature
+from ..shared.reasons import Cause, because
 from ..shared.shortcuts import SKIPPING
-from ..shared.torch_internals import count_ranks, has_compiled_functions, is_sharded
+from ..shared.torch_internals import count_ranks, has_compiled_functions, is_sharded, never_compiled
 from ..shared.unrecorded import unrecorded
-from .averages import AverageWatch
 from .batches import SkippedBatches
-from .copies import WeightCopies, find_storage
 from .lone_results import LoneResults
 from .mode import Mode
 from .output import RepeatedOutput
+from .own_tensors import OwnTensors
 from .reads import Reads
 from .record import BATCH_SIZES, BEGUN_AT, LOSSES, Recorder
+from .recorded_variables import RecordedVariables
 from .replay import WITH_GRADIENT, Replay
 from .saves import SavedModels
 from .skipping import Skipping
 from .stand_ins import StandIn
 from .step_calls import StepCalls
-from .verdict import AVERAGED_WEIGHTS, COPIED_WEIGHTS, NO_RECORD, UNSAVED_TENSORS, Verdict
 
 _UPDATES: Final = 16
 """With shared steps, the position of an interval is so many times its step, plus the earlier updates in that step."""
 _CHECKED_STEP: Final = 4
 _COMPUTED_STEPS: Final = 2
 """So many are not skipped at either end of a replay. Loops look at their last outputs, and draw batches ahead."""
+_READS_TOO_MUCH: Final = (
+    "begin at step 0, because the loop reads more values than the run can record",
+    "Reduce large outputs with PyTorch before reading them",
+)
+_KEEPS_TOO_MUCH: Final = (
+    "begin at step 0, because the loop keeps over 1 GB of its outputs",
+    "Keep them in a buffer of a module",
+)
 
 
 class LoopPast(Past):
@@ -61,6 +70,7 @@ class LoopPast(Past):
         modules: Modules,
         pause_test: Function,
         may_skip: Callable[[], bool],
+        watch: VariableWatch,
         resumption: Resumption | None,
     ) -> None:
         self._resumption = resumption
@@ -71,54 +81,54 @@ class LoopPast(Past):
         self._pause_test = pause_test
         self._may_skip = may_skip
         self._mode = mode = Mode(lambda: rank.is_in_optimizer, lambda: rank.own_state.is_in_callback)
-        self._verdict = Verdict(data.controller.training.machine, rank.publish_false_past)
+        self._verdict = rank.verdict
         self._recorder = Recorder()
         self._replay = Replay(self._verdict)
-        self._copies = WeightCopies(mode, lambda: rank.optimizers, lambda: data.controller.orders.latest.is_active)
-        self._reads = Reads(mode, self._recorder, self._replay, self._verdict, self._copies.is_weight)
+        self._own = own = OwnTensors(mode, rank, data.controller, modules, watch.variables)
+        self._reads = Reads(mode, self._recorder, self._replay, self._verdict, own.kept)
         self._saves = SavedModels(mode, self._recorder, self._replay, self._verdict, rank.wait_for_checkpoints)
         may_mark = SKIPPING not in data.shortcuts.disabled
         results = None
         if resumption is not None:
-            results = LoneResults(mode, self._recorder, self._replay, resumption, may_mark=may_mark)
+            results = LoneResults(mode, self._recorder, self._replay, resumption, own.former, may_mark=may_mark)
         self._results = results
-        train_again = results.train_again if results else skip
-        self._skipping = Skipping(mode, data, self._replay, self._verdict, self._copies, train_again)
-        self._averages = AverageWatch(mode, self._copies.is_weight)
+        self._skipping = Skipping(mode, data, self._replay, self._verdict, own.kept.is_of_model)
         self._batches = SkippedBatches(mode, data, self._recorder, self._replay, results)
         self._output = RepeatedOutput(mode)
-        self._calls = StepCalls(mode, rank, self._recorder, self._reads, self._skipping, data.shuffle.draws, results)
+        variables = RecordedVariables(mode, self._recorder, self._replay, watch)
+        draws = data.shuffle.draws
+        self._calls = StepCalls(mode, rank, self._recorder, self._reads, self._skipping, draws, results, variables)
         self._position = -1
         self._recorded_steps = 0
         self._replayed_from: int | None = None  # The step at which the present replay has begun.
         self._has_begun = False
-        self._has_replayed = False
-        self._awaits_averages = False
-        self._has_saved_tensors = False
-        self._state_taken_at = 0
+        self._has_module_tensors = False  # Whether they have come for the present replay.
         self._while_skipping = ExitStack()
         self._kept_statistics = ExitStack()  # Closing it puts them back.
 
     def install(self) -> None:
         """Set the handlers of the set-up. The others wait until no framework is seen to run the loop."""
-        self._rank.past = self
+        self._rank.own_state.past = self
         os.register_at_fork(after_in_child=self._after_fork)
         points.AFTER_UPDATE.set(Feature.REPLAY, self._after_update)
         points.AFTER_SYNC.set(Feature.REPLAY, self._after_sync)
         points.EPOCH_END.set(Feature.REPLAY, self._on_epoch_end)
+        points.TRAINING_END.set(Feature.REPLAY, self._own.end_training)
         self._batches.install()
-        self._rank.own_state.tensors.list_copies = self._copies.list_named
+        StandIn.on_function = never_compiled(self._skipping.on_function)
+        self._rank.own_state.tensors.list_state = self._pack_state
         if self._rank.leader.is_restarted:
             self._output.watch_logs()
         if self._resumption is not None:
             self._mode.has_save = self._resumption.has_save
-            self._resumption.trust = self._copies.trust
+            self._resumption.trust = self._own.trust
+            self._resumption.list_copies = self._own.list_copies
         self._data.slices.find_recorded_sizes = lambda step: self._find_recorded(step, BATCH_SIZES)
 
     @property
     def is_whole(self) -> bool:
-        is_doubtful = self._verdict.has_failed or self._copies.are_kept
-        return self._has_replayed and not is_doubtful and self._is_in_lockstep and self._has_one_rank
+        is_sound = self._mode.has_replayed and not self._verdict.has_failed
+        return is_sound and self._is_in_lockstep and self._has_one_rank
 
     @property
     def continues_save(self) -> bool:
@@ -128,8 +138,12 @@ class LoopPast(Past):
     def has_finished_model(self) -> bool:
         return self._resumption is not None and self._resumption.is_exact
 
-    def checks(self, path: Path) -> bool:
-        return self._saves.checks(str(path))
+    @property
+    def recorded_at(self) -> float:
+        return self._output.recorded_at if self._mode.replays else 0.0
+
+    def distrust(self, paths: Collection[Path]) -> None:
+        self._saves.distrust(map(str, paths))
 
     def rebuilds(self, path: Path) -> bool:
         return self.is_whole and self._output.has_text(str(path)) and path.exists()
@@ -173,18 +187,16 @@ class LoopPast(Past):
             self._end_interval()
 
     def _after_sync(self) -> None:
-        if self._controller.syncs.has_synced and (self._controller.training.is_alone or self._has_saved_tensors):
-            points.STATE_DICT.set(Feature.REPLAY, self._take_state)
         self._mode.is_alone = self._resumption is not None and self._resumption.is_alone
         self._mode.is_exact = self._resumption is not None and self._resumption.is_exact
-        if self._rank.own_state.is_incomplete and self._has_replayed:
-            self._verdict.fail()
         if not self._is_in_lockstep:
             if not self._data.is_repeating:
                 self._end_replay()
         elif self._mode.thread is None:
             self._begin_step()
             self._begin_gap()
+        if self._mode.thread is not None:
+            self._own.operations.enter()
 
     def _begin_gap(self) -> None:
         if self._mode.thread is not None:
@@ -194,12 +206,14 @@ class LoopPast(Past):
         if not self._is_in_lockstep and self._is_followed:
             self._end_interval()
             self._position = self._data.progress.epoch
+            self._own.begin_interval(self._position)
             if not self._data.is_repeating:
                 self._begin_recording()
             elif self._begin_replaying():
                 self._set_skipping(True)
+                self._own.operations.enter()
             else:
-                self._verdict.fail(NO_RECORD)
+                self._on_missing_record()
 
     def _on_batch(self, current: Pass, _: object) -> None:
         slices = self._data.slices
@@ -212,15 +226,20 @@ class LoopPast(Past):
         elif self._data.slices.are_cut and not self._mode.replays:
             self._recorder.add(BATCH_SIZES, self._data.slices.count_rows(current))
 
+    def _follow_former_save(self) -> None:
+        if self._resumption is not None and self._resumption.former_outputs is not None:
+            self._own.follow_former_save(self._resumption.former_outputs)
+            points.STATE_DICT.set(Feature.REPLAY, self._take_state)
+
     def _take_state(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
         state = proceed(*args, **kwargs)
-        if self._mode.is_in_script and kwargs.get("destination") is None:  # (not that of a layer inside)
-            self._copies.on_state(state, self._position)
-            step = self._controller.counter.global_step
-            if self._mode.replays and step > self._state_taken_at + 1:  # (what each step does was watched at first)
-                self._averages.watch()
-            self._state_taken_at = step
+        if self._mode.replays and self._mode.is_in_loop and kwargs.get("destination") is None:  # (not of a layer)
+            with unrecorded:
+                self._own.former.on_state(state)
         return state
+
+    def following_callback(self) -> AbstractContextManager[None]:
+        return self._own.operations.following_callback() if self._is_in_lockstep else nullcontext()
 
     def _after_fork(self) -> None:
         self._mode.thread = None
@@ -241,22 +260,58 @@ class LoopPast(Past):
         self._kept_statistics.close()
         restore_plateaus = _keep_plateaus(list(self._rank.plateaus))
         yield
-        self._trust_saved_tensors()
-        self._check_averages()
+        self._foresee_state()
         if self._controller.orders.is_fast_forwarding and self._is_followed:
-            orders = self._controller.orders.latest
-            has_averages = orders.last_full_sync == orders.fast_forward_until
-            averages = _list_averages(self._modules, self._rank.trained_ids) if has_averages else []
-            self._kept_statistics.callback(_keep_statistics(self._modules, averages, self._rank.backward.scaler))
+            self._kept_statistics.callback(_keep_statistics(self._modules, self._rank.backward.scaler))
             if self._replay.find(self._find_position()) is not None:
                 restore_plateaus()
 
-    def _trust_saved_tensors(self) -> None:
-        own = self._rank.own_state
-        if own.tensors.has_received:
-            self._has_saved_tensors = True
-            found = {**own.list_module_tensors(), **self._copies.list_named()}
-            self._copies.trust(x for label, x in found.items() if own.tensors.covers(label, x))
+    # The state of the loop
+
+    def _pack_state(self) -> dict[str, Tensor]:
+        is_recording = self._mode.thread is not None and not self._mode.replays
+        state = self._own.pack([self._position, self._recorder.describe_unfinished()] if is_recording else None)
+        if self._resumption is not None and self._controller.orders.may_save and not self._mode.replays:
+            if self._recorder.has_gaps:
+                self._resumption.warn_of_slow_replay(*_READS_TOO_MUCH)
+            if self._own.lacks_room:
+                self._resumption.warn_of_slow_replay(*_KEEPS_TOO_MUCH)
+        return state
+
+    def _foresee_state(self) -> None:
+        received = self._rank.own_state.tensors.received
+        if received and self._own.awaited is None:
+            self._has_module_tensors = True
+            self._own.foresee(received)
+            if self._unfinished_reads is not None:
+                self._replay.add_unfinished(*self._unfinished_reads)
+
+    @property
+    def _unfinished_reads(self) -> Any:
+        """The position of the interval inside which the awaited state was taken, and its reads until then."""
+        return self._own.awaited and self._own.awaited.description["reads"]
+
+    @property
+    def awaits_state(self) -> bool:
+        return self._own.awaited is not None
+
+    @property
+    def awaits_unannounced_save(self) -> bool:
+        return self._own.awaited is not None and self._own.awaited.description["is_unannounced"]
+
+    def adopt(self) -> None:
+        self._own.adopt(self._rank.own_state.tensors.fill)
+
+    def arrive(self) -> None:
+        if (unfinished := self._unfinished_reads) is not None and self._mode.replays and self._mode.thread is not None:
+            self._replay.end_interval(self._position)
+            self._recorder.continue_interval(unfinished[1])
+            self._mode.replays = False
+            self._set_skipping(False)
+        if self._replayed_from is None:  # (as under a framework)
+            self._own.end_replay()
+        else:
+            self._end_replay()
 
     # The intervals
 
@@ -274,25 +329,33 @@ class LoopPast(Past):
         orders = self._controller.orders
         step = self._controller.counter.global_step
         self._position = self._find_position()
+        self._own.begin_interval(self._position)
         until = orders.latest.fast_forward_until
-        if self._is_followed and step <= until and self._begin_replaying():
-            end = (self._resumption and self._resumption.find_next_end(step)) or until
+        if self._is_followed and (step <= until or self.awaits_state) and self._begin_replaying():
+            end = (self._resumption and self._resumption.find_next_end(step)) or max(step, until)
             if step == end:  # The code after a finished training is computed.
                 self._replayed_from = step
             assert self._replayed_from is not None
             self._mode.skipped_steps = end - _COMPUTED_STEPS - step
             if self._controller.counter.is_step_complete or step == end:
                 self._set_skipping(self._mode.skipped_steps > 0 and step >= self._replayed_from + _COMPUTED_STEPS)
-            self._averages.begin_interval()
             return
         self._mode.replays = False
         self._set_skipping(False)
         if self._is_followed and step + 1 < until:  # (a spare may be a step ahead of the run, and has its weights)
-            self._verdict.fail(NO_RECORD)
+            self._on_missing_record()
         if orders.may_save:
-            self._end_replay()
+            if not self._rank.own_state.tensors.received:
+                self._end_replay()
             if self._is_followed:
                 self._begin_recording()
+
+    def _on_missing_record(self) -> None:
+        """A run of an earlier release may have none of its first steps. Its script goes on as it did there."""
+        if self._mode.has_replayed:
+            self._verdict.fail(NO_RECORD)
+        else:
+            self._controller.training.note_deviation(because(Cause.LACKS_STATE, "what it has read in its first steps"))
 
     def _begin_recording(self) -> None:
         if not self._recorder.is_full:
@@ -333,7 +396,6 @@ class LoopPast(Past):
             points.SAVE.set(Feature.REPLAY, self._saves.save)
         if self._mode.is_alone and self._resumption is not None:
             self._batches.begin_watching()
-            self._resumption.outputs.begin_interval(self._position)
 
     def _begin_replaying(self) -> bool:
         if not self._replay.begin_interval(self._position):
@@ -343,19 +405,16 @@ class LoopPast(Past):
         self._output.begin_interval(self._replay.take(BEGUN_AT))
         if self._replayed_from is None:
             self._replayed_from = self._controller.counter.global_step
-        if not self._has_replayed:
-            self._has_replayed = True
-            StandIn.on_function = torch.compiler.disable(self._skipping.on_function)
+        if not self._mode.has_replayed:
+            self._mode.has_replayed = True
             self._batches.begin_watching()
-            self._copies.install()
-            if not self._mode.has_save:
-                self._saves.begin_checking()
+            self._saves.begin_checking()
+            self._follow_former_save()
             if not (self._mode.has_save and self._resumption and self._resumption.has_own_pipe):
                 self._output.watch_terminal()
         return True
 
     def _end_interval(self) -> None:
-        self._copies.on_interval()
         if self._mode.thread is None:
             return
         self._mode.thread = None
@@ -363,17 +422,9 @@ class LoopPast(Past):
             self._recorder.end_interval(self._position)
             return
         self._replay.end_interval(self._position)
-        self._check_written(self._averages.end_interval())
         if not self._is_in_lockstep:
             self._mode.replays = False
             self._set_skipping(False)
-
-    def _check_written(self, written: set[StorageWeakRef]) -> None:
-        """A save has only modules and copies of states. One other tensor may be left in a variable of the loop."""
-        if written and self._controller.training.is_alone:
-            saved = {**self._rank.own_state.list_module_tensors(), **self._copies.list_named()}
-            if len(written.difference(map(find_storage, saved.values()))) > 1:
-                self._verdict.fail(UNSAVED_TENSORS)
 
     def _set_skipping(self, is_wanted: bool) -> None:
         if not is_wanted:
@@ -399,21 +450,11 @@ class LoopPast(Past):
         self._skipping.forget()
         self._batches.forget()
         self._calls.forget()
-        if not self._copies.mark_all():
-            self._verdict.fail(COPIED_WEIGHTS)
-        if self._mode.has_save:  # (it has those in modules, and others are noticed when they are written)
-            return
-        self._awaits_averages = self._is_in_lockstep and bool(_list_averages(self._modules, self._rank.trained_ids))
-        if self._averages.has_found and not self._awaits_averages:
-            self._verdict.fail(AVERAGED_WEIGHTS)
-        self._check_averages()
-
-    def _check_averages(self) -> None:
-        """Those in modules come with the next full sync, if another script trains until then."""
-        orders = self._controller.orders.latest
-        if self._awaits_averages and not (orders.has_predecessor or self._has_saved_tensors):
-            self._verdict.fail(AVERAGED_WEIGHTS)
-        self._awaits_averages &= orders.last_full_sync < self._controller.counter.global_step
+        self._own.end_replay()
+        lacks_averages = not self._has_module_tensors and _list_averages(self._modules, self._rank.trained_ids)
+        if self._is_in_lockstep and lacks_averages and not self._mode.has_save:
+            self._verdict.fail(LOST_STATE.format("the earlier weights in its moving average"))
+        self._has_module_tensors = False
 
 
 def _keep_plateaus(schedulers: Sequence[Any]) -> Callable[[], None]:
@@ -430,10 +471,10 @@ def _keep_plateaus(schedulers: Sequence[Any]) -> Callable[[], None]:
     return restore
 
 
-def _keep_statistics(modules: Modules, averages: Sequence[Tensor], scaler: Any) -> Callable[[], None]:
-    """Return a function that does the same for the statistics of norms, for moving averages and a ``GradScaler``."""
+def _keep_statistics(modules: Modules, scaler: Any) -> Callable[[], None]:
+    """Return a function that does the same for the statistics of norms, and for a ``GradScaler``."""
     statistics = (x for module in modules if module.is_norm for x in module.buffers.values())
-    buffers = [(x, x.detach().to("cpu", copy=True)) for x in (*statistics, *averages)]
+    buffers = [(x, x.detach().to("cpu", copy=True)) for x in statistics]
     state = scaler and scaler.state_dict()
 
     def restore() -> None:

@@ -16,6 +16,7 @@ class Mode:
     Attributes:
         thread: the one that runs the loop; None while nothing is recorded or replayed.
         replays: whether reads return their recorded values. Otherwise they are recorded.
+        has_replayed: whether they ever have, so that the script may have stand-ins.
         skips: whether a replay returns stand-ins instead of computing.
         skipped_steps: how many further steps it is going to skip; None if it skips only an evaluation.
         whole_batch: the samples of the script's latest batch, if that is an uncut one of a replayed training.
@@ -26,6 +27,7 @@ class Mode:
     is_in_callback: Callable[[], bool] = bool
     thread: int | None = None
     replays: bool = False
+    has_replayed: bool = False
     skips: bool = False
     skipped_steps: int | None = None
     whole_batch: int | None = None

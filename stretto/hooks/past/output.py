@@ -37,7 +37,7 @@ class RepeatedOutput:
         self._mode = mode
         self._started = time.time()
         self._written_until: dict[str, float] = {}
-        self._recorded_at = 0.0
+        self.recorded_at = 0.0
         self._held = deque[str](maxlen=_HELD_TEXTS)
         self._is_ending = False
 
@@ -52,7 +52,7 @@ class RepeatedOutput:
         atexit.register(self._show_last_words)
 
     def begin_interval(self, recorded_at: float) -> None:
-        self._recorded_at = recorded_at
+        self.recorded_at = recorded_at
         self._held.clear()
         self._is_ending = False
 
@@ -75,7 +75,7 @@ class RepeatedOutput:
             return file
         options = {name: getattr(file, name) for name in ("encoding", "errors", "line_buffering")}
         log = _Log(file.detach(), newline=args[5] if args[5:] else kwargs.get("newline"), **options)
-        vars(log).update(vars(file), is_repeated=lambda text: self._recorded_at <= until and self._is_repeated(text))
+        vars(log).update(vars(file), is_repeated=lambda text: self.recorded_at <= until and self._is_repeated(text))
         return log
 
     def _is_repeated(self, text: str) -> bool:

@@ -12,13 +12,14 @@ from torch import Tensor, nn
 
 from ..calls.tracked import Tracked
 from ..intercept.tensors import intercept_method
+from ..script.history.verdict import TOO_LARGE, Verdict
 from ..shared.torch_internals import innermost_dispatch_mode, is_transforming, without_modes, without_subclasses
 from ..shared.unrecorded import unrecorded
+from .kept import OUTPUTS, RECORDED, WEIGHTS, KeptTensors
 from .mode import Mode
 from .record import LOSSES, Recorder, to_tensor
 from .replay import WITH_GRADIENT, Replay
 from .stand_ins import StandIn, is_stand_in, settle
-from .verdict import TOO_LARGE, Verdict
 
 _OF_NUMBERS: Final = ("item", "__float__", "__int__", "__bool__")
 _OF_ARRAYS: Final = ("tolist", "numpy", "__array__")
@@ -29,16 +30,14 @@ _PLAIN: Final = (Tensor, nn.Parameter, StandIn, Tracked)
 
 
 class Reads:
-    """The handlers of ``item()`` and its kin. ``is_weight`` tells whether a tensor has the memory of a trained one."""
+    """The handlers of ``item()`` and its kin."""
 
-    def __init__(
-        self, mode: Mode, recorder: Recorder, replay: Replay, verdict: Verdict, is_weight: Callable[[Tensor], bool]
-    ) -> None:
+    def __init__(self, mode: Mode, recorder: Recorder, replay: Replay, verdict: Verdict, kept: KeptTensors) -> None:
         self._mode = mode
         self._recorder = recorder
         self._replay = replay
         self._verdict = verdict
-        self._is_weight = is_weight
+        self._kept = kept
 
     def install(self) -> None:
         for name in (*_OF_NUMBERS, *_OF_ARRAYS, *_TO_TEXT):
@@ -75,10 +74,15 @@ class Reads:
 
     def _recall(self, kind: str, x: Tensor) -> Tensor:
         """Return a tensor with the recorded value. If it can, that is ``x``, to which NumPy may go on to write."""
+        with without_subclasses():
+            origin = self._kept.find_origin(x)
+        if origin == RECORDED and self._mode.is_alone and not is_stand_in(x):
+            self._replay.skip(kind)
+            return x
         if (value := self._replay.take(kind)) is None:
-            is_data = (self._mode.skips or self._mode.has_save) and not (is_stand_in(x) or self._is_weight(x))
-            is_loss = kind.endswith(WITH_GRADIENT) and not is_stand_in(x)
-            if not (is_data or is_loss or self._replay.has_diverged or self._mode.is_exact):
+            is_loss = kind.endswith(WITH_GRADIENT)  # (a loop may print that by its clock)
+            is_invented = is_stand_in(x) or (origin & (WEIGHTS | OUTPUTS) and not is_loss)
+            if is_invented and not (self._replay.has_diverged or self._mode.is_exact):
                 self._verdict.fail(TOO_LARGE)
             return x
         with without_subclasses():
@@ -97,11 +101,11 @@ class Reads:
             return recorded[torch.arange(len(x), device="cpu") % len(recorded)]
         return recorded
 
-    @unrecorded
     def _operate(self, name: str, original: Callable[..., Any], x: Tensor, other: Any, /) -> Any:
-        for operand in (other,) if name == "__iadd__" else (x, other):
-            if _is_number(operand):
-                self._follow_number(_find_kind(name, operand), operand)
+        with unrecorded:
+            for operand in (other,) if name == "__iadd__" else (x, other):
+                if _is_number(operand):
+                    self._follow_number(_find_kind(name, operand), operand)
         return original(x, other)
 
     def on_backward(self, loss: object, kind: str = LOSSES) -> None:
@@ -117,9 +121,12 @@ class Reads:
         """A tracked one may have no value yet. Without one, a stand-in stays a stand-in."""
         if not self._mode.replays:
             self._record(kind, None if type(x) is Tracked else x)
+            if type(x) is Tensor and self._recorder.keeps_numbers:
+                self._kept.trust(x)
         elif (value := self._replay.take(kind)) is not None and type(x) in (Tensor, StandIn):
             with without_subclasses():
                 settle(x, to_tensor(value, x))
+            self._kept.trust(x)
 
 
 def _is_number(x: object) -> bool:

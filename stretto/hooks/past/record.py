@@ -7,7 +7,6 @@ listed by their kind, so that an unexpected one does not displace all others.
 from __future__ import annotations
 
 import base64
-import ctypes
 import json
 import zlib
 from collections import Counter, defaultdict
@@ -17,7 +16,7 @@ import torch
 from torch import Tensor
 
 from ..messages.leader import MAX_RECORD_BYTES, RecordPiece
-from ..shared.dtypes import byte_view
+from ..shared.dtypes import to_bytes
 
 Interval: TypeAlias = dict[str, list[Any]]
 
@@ -30,6 +29,7 @@ BATCH_SHAPES: Final = "batch shapes"
 OUTPUT_SHAPES: Final = "output shapes"
 VARIABLES: Final = "variables"
 IS_INCOMPLETE: Final = "incomplete"
+HAS_EVALUATED: Final = "evaluation"
 
 _MAX_READS: Final = 200_000
 """Of an interval. After its last step, a script may run inference for hours."""
@@ -37,7 +37,11 @@ _MAX_WAITING_BYTES: Final = 4 << 20
 
 
 class Recorder:
-    """The intervals since the last sync point. Their tensors stay on the device until then, so that no step waits."""
+    """The intervals since the last sync point. Their tensors stay on the device until then, so that no step waits.
+
+    Attributes:
+        has_gaps: whether it has left out a value for lack of room.
+    """
 
     def __init__(self) -> None:
         self._intervals: dict[int, Interval] = {}
@@ -46,6 +50,12 @@ class Recorder:
         self._waiting_bytes = Counter[bool]()  # Of the training, and of evaluations.
         self._packed_bytes = 0
         self._has_evaluated = False
+        self.has_gaps = False
+
+    @property
+    def keeps_numbers(self) -> bool:
+        """Whether there is room for all that the loop reads. The second half is only for evaluations."""
+        return 2 * self._packed_bytes <= MAX_RECORD_BYTES and not self.is_interval_full
 
     @property
     def is_full(self) -> bool:
@@ -67,15 +77,30 @@ class Recorder:
         if x.is_cpu and not (x.ndim or x.is_complex()):
             return Tensor.item(x)
         if x.numel() > 1 and self._waiting_bytes[self._has_evaluated] + x.nbytes > _MAX_WAITING_BYTES:
+            self.has_gaps = True
             return None
         self._waiting_bytes[self._has_evaluated] += x.nbytes
         return x.detach().clone()
 
     def on_evaluation(self) -> None:
         self._has_evaluated = True
+        self._current[HAS_EVALUATED] = []
+
+    def describe_unfinished(self) -> Interval:
+        """Return the present interval as JSON would have it."""
+        encoded = _encode_tensors([x for values in self._current.values() for x in values])
+        return {
+            kind: [encoded[id(x)] if isinstance(x, Tensor) else x for x in values]
+            for kind, values in self._current.items()
+        }
+
+    def continue_interval(self, begun: Interval) -> None:
+        self._current = {kind: list(values) for kind, values in begun.items()}
+        self._has_evaluated = HAS_EVALUATED in begun
 
     def end_interval(self, position: int) -> None:
-        """The second half of the record's room is only for evaluations, by which most scripts decide."""
+        """Most scripts decide by their evaluations, so those are kept longest."""
+        self.has_gaps |= not self.keeps_numbers
         if 2 * self._packed_bytes > MAX_RECORD_BYTES and not self._has_evaluated:
             for kind in self._current.keys() - {BATCH_SIZES, BEGUN_AT, SAVES}:
                 self._current[kind] = [None] * len(self._current[kind])
@@ -112,8 +137,7 @@ def _encode_tensors(values: list[Any]) -> dict[int, Any]:
     numbers = defaultdict[object, list[Tensor]](list)
     for x in (value for value in values if isinstance(value, Tensor)):
         if x.ndim or x.is_complex():
-            raw = byte_view(x).cpu()
-            data = base64.b64encode(ctypes.string_at(raw.data_ptr(), len(raw))).decode()
+            data = base64.b64encode(to_bytes(x)).decode()
             encoded[id(x)] = [str(x.dtype).removeprefix("torch."), list(x.shape), data]
         else:
             numbers[x.device, x.dtype].append(x)

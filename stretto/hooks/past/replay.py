@@ -6,8 +6,19 @@ from collections import deque
 from typing import Any, Final
 
 from ..messages.leader import RecordPiece
-from .record import BATCH_SHAPES, BATCH_SIZES, IS_INCOMPLETE, LOSSES, OUTPUT_SHAPES, SAVES, VARIABLES, Interval, unpack
-from .verdict import OTHER_READS, TOO_LARGE, Verdict
+from ..script.history.verdict import OTHER_READS, TOO_LARGE, Verdict
+from .record import (
+    BATCH_SHAPES,
+    BATCH_SIZES,
+    HAS_EVALUATED,
+    IS_INCOMPLETE,
+    LOSSES,
+    OUTPUT_SHAPES,
+    SAVES,
+    VARIABLES,
+    Interval,
+    unpack,
+)
 
 WITH_GRADIENT: Final = " with gradient"
 """Ends the kind of a training loss. A script may print that by its clock, and gets its value from ``backward()``."""
@@ -28,11 +39,16 @@ class Replay:
         self._unpacked: dict[int, Interval] = {}
         self._unpacked_until = -1
         self._values: dict[str, deque[Any]] = {}
+        self._taken: set[str] = set()
         self.has_diverged = False
         self.batch_sizes: set[int] = set()
 
     def add(self, piece: RecordPiece, rank: int) -> None:
         self._pieces.append((piece.last, piece.ranks[rank] if rank < len(piece.ranks) else ""))
+
+    def add_unfinished(self, position: int, interval: Interval) -> None:
+        """Take the reads that have preceded a save between two updates."""
+        self._unpacked.setdefault(position, interval)
 
     def find(self, position: int) -> Interval | None:
         """Return the present interval, or a later one."""
@@ -45,12 +61,14 @@ class Replay:
         """Return whether the record has it."""
         interval = self.find(position)
         self._values = {kind: deque(values) for kind, values in (interval or {}).items()}
+        self._taken = set()
         self.has_diverged = False
         self.batch_sizes.update(self._values.get(BATCH_SIZES, ()))
         return interval is not None
 
     def take(self, kind: str) -> Any:
         """Return the next value of this kind; None if there is none, or if it was not recorded."""
+        self._taken.add(kind)
         if values := self._values.get(kind):
             return values.popleft()
         if _must_match(kind):
@@ -58,9 +76,17 @@ class Replay:
             self._verdict.fail(TOO_LARGE if IS_INCOMPLETE in self._values else OTHER_READS)
         return None
 
+    def skip(self, kind: str) -> None:
+        """The script reads a number that it knows, as for a line that it prints by its clock."""
+        if values := self._values.get(kind):
+            values.popleft()
+
     def end_interval(self, position: int) -> None:
-        if any(values and _must_match(kind) for kind, values in self._values.items()):
+        """Reads may be left if they have followed no evaluation, and have displaced none that the script has made."""
+        left = {kind for kind, values in self._values.items() if values and _must_match(kind)}
+        if left & self._taken or (left and HAS_EVALUATED in self._values):
             self._verdict.fail(OTHER_READS)
+        self._values = {}
         self._unpacked.pop(position, None)
 
 

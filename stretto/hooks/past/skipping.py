@@ -15,19 +15,17 @@ from torch.nn.utils.rnn import PackedSequence
 from ..calls.call import Call, asks_for_shape, find_target, ignores_values, name_of, selects_by_mask
 from ..calls.effects import read_effects
 from ..calls.outputs import Outputs, can_imitate, is_plain
-from ..calls.trees import leaves, map_leaves
+from ..calls.trees import leaves, list_tensors, map_leaves
 from ..data.random_streams import describe_generators, keeping_generators
 from ..data.rank_data import RankData
 from ..intercept.patch import assigned
+from ..script.history.verdict import LOST_TENSOR, UNSEEN_READ, Verdict
 from ..shared.optional_numpy import HAS_NUMPY, np
-from ..shared.reasons import Cause, because
 from ..shared.torch_internals import has_hooks, without_subclasses
 from ..shared.unrecorded import unrecorded
-from .copies import WeightCopies
 from .mode import Mode
 from .replay import Replay
 from .stand_ins import SMALL, connect, imitate, keep_small, mark, unmark
-from .verdict import COPIED_WEIGHTS, KEPT_TENSOR, UNSEEN_READ, Verdict
 
 _UNRECORDED_READS: Final = {"equal", "allclose", "is_nonzero", "item", "tolist", "numpy", "__index__", "__dlpack__"}
 _READS: Final = {
@@ -54,25 +52,19 @@ _MOST_DIMENSIONS: Final = 5
 class Skipping:
     """The calls that were seen to do nothing but return their results, or whose other effects a save has.
 
+    ``is_weight`` tells whether a tensor has the memory of a module or an optimizer.
+
     Attributes:
         needs_backward: whether the script may look at the gradient of an input or of an output.
     """
 
     def __init__(
-        self,
-        mode: Mode,
-        data: RankData,
-        replay: Replay,
-        verdict: Verdict,
-        copies: WeightCopies,
-        train_again: Callable[[], None],
+        self, mode: Mode, data: RankData, replay: Replay, verdict: Verdict, is_weight: Callable[[Tensor], bool]
     ) -> None:
-        self._train_again = train_again
+        self._is_weight = is_weight
         self.needs_backward = False
-        self._copies = copies
         self._mode = mode
         self._streams = data.streams
-        self._training = data.controller.training
         self._replay = replay
         self._verdict = verdict
         self._imitations: dict[int, Outputs] = {}
@@ -108,10 +100,7 @@ class Skipping:
         uses_values = not ignores_values(name, args, stand_ins)
         self.needs_backward |= name in _FOR_GRADIENTS
         if uses_values and not self._mode.replays:
-            if self._mode.has_save and not any(map(self._copies.is_copy, stand_ins)):
-                return self._follow(function, args, kwargs, stand_ins)
-            self._on_late_use(stand_ins)
-            return function(*args, **kwargs)
+            return self._follow(function, args, kwargs, stand_ins)
         has_wrong_shape = any(_HAS_WRONG_SHAPE in vars(x) for x in stand_ins)
         if self._mode.is_in_loop and (name in _UNRECORDED_READS or (has_wrong_shape and asks_for_shape(name))):
             self._verdict.fail(UNSEEN_READ.format(f"Tensor.{name}"))
@@ -131,24 +120,15 @@ class Skipping:
         """Make a call after the replay. Its results are stand-ins too, until they are read or reach a step."""
         name = name_of(function)
         target = find_target(name, args, kwargs)
-        if isinstance(target, Tensor) and self._copies.is_weight(target):
-            self._train_again()
-        if name in _READS:
-            self._verdict.fail(KEPT_TENSOR)
+        writes_weights = any(self._is_weight(x) for x in list_tensors(args[0] if name == "__set__" else target))
         _give_memory(stand_ins)
+        if writes_weights or name in _READS:
+            self._verdict.fail(LOST_TENSOR, spoils_gradients=writes_weights)
+            return function(*args, **kwargs)
         try:
             return mark(function(*args, **kwargs))
         finally:
             mark((target, stand_ins))
-
-    def _on_late_use(self, stand_ins: list[Tensor]) -> None:
-        if any(map(self._copies.is_copy, stand_ins)):
-            self._verdict.fail(COPIED_WEIGHTS)
-            return
-        _give_memory(stand_ins)
-        self._verdict.fail(KEPT_TENSOR)
-        if torch.is_grad_enabled() and any(x.ndim > 1 for x in stand_ins):  # It may train on them.
-            self._training.note_deviation(because(Cause.LACKS_STATE, "the tensors that it keeps between its steps"))
 
     def _derive(self, function: Callable[..., Any], args: Any, kwargs: Any, stand_ins: list[Tensor]) -> Any:
         if function is torch.autograd.grad:  # Its graph does not reach the parameters.

@@ -17,6 +17,7 @@ from ..data.loop_draws import LoopDraws
 from ..intercept import points
 from ..intercept.patch import Function, skip
 from ..script.gradients.tiled import parameters_of
+from ..script.history.verdict import LOST_TENSOR
 from ..script.rank import Rank
 from ..shared.features import Feature
 from ..shared.torch_internals import has_parameters, is_transforming
@@ -25,6 +26,7 @@ from .lone_results import LoneResults
 from .mode import Mode
 from .reads import Reads
 from .record import Recorder
+from .recorded_variables import RecordedVariables
 from .skipping import Skipping
 from .stand_ins import is_stand_in, mark, unmark
 
@@ -41,7 +43,9 @@ class StepCalls:
         skipping: Skipping,
         draws: LoopDraws,
         results: LoneResults | None,
+        variables: RecordedVariables,
     ) -> None:
+        self._variables = variables
         self._draws = draws
         self._mode = mode
         self._rank = rank
@@ -73,13 +77,14 @@ class StepCalls:
         if not (self._mode.is_in_loop and (is_model or has_gradients)):  # A metric is a part of the loop.
             return proceed(module, *args, **kwargs)
         if is_model and not (has_gradients and module.training):
-            self._recorder.on_evaluation()
+            if not self._mode.replays:
+                self._recorder.on_evaluation()
         elif is_model and not is_transforming():
             self._draws.end_gap()
         with unrecorded:
             if not is_model or is_transforming():
                 return proceed(module, *args, **kwargs)
-            call = partial(self._call_model, proceed, module, args, kwargs)
+            call = partial(self._variables.call_model, module, partial(self._call_model, proceed, module, args, kwargs))
             return self._results.on_model(module, call) if self._results and self._mode.is_alone else call(None)
 
     def _call_model(self, proceed: Function, module: nn.Module, args: Any, kwargs: Any, shapes: Any) -> Any:
@@ -87,7 +92,7 @@ class StepCalls:
             return self._skipping.on_module(points.MODULE_CALL.run, module, args, kwargs, shapes)
         self._free_gradients()
         # A loader may have drawn a stand-in ahead. That must not turn the model's buffers into stand-ins.
-        stand_ins = unmark((args, kwargs)) if self._mode.replays or self._mode.has_save else []
+        stand_ins = unmark((args, kwargs)) if self._mode.has_replayed else []
         try:
             result = proceed(module, *args, **kwargs)
         finally:
@@ -97,8 +102,8 @@ class StepCalls:
     # Gradients
 
     def _backward(self, proceed: Function, /, tensors: Any, *args: Any, **kwargs: Any) -> Any:
-        if self._results and self._mode.has_save and not self._mode.replays and any(map(is_stand_in, leaves(tensors))):
-            self._results.train_again()
+        if self._mode.has_replayed and not self._mode.replays and any(map(is_stand_in, leaves(tensors))):
+            self._rank.verdict.fail(LOST_TENSOR, spoils_gradients=True)
         if not self._mode.is_in_loop:
             return proceed(tensors, *args, **kwargs)
         with unrecorded:

@@ -109,7 +109,6 @@ class FirstStepsCheck:
         if is_computed and (kind := find_difference(first, found)):
             difference = f"its first steps have other {kind} than at its first start"
             training.note_deviation(because(Cause.OTHER_TRAINING, difference))
-            self._rank.publish_false_past()
             logger.warning(f"the restarted script trains on, but {difference}. So its result may not be its own")
 
 

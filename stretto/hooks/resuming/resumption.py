@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable
-from functools import cache, partial
+from collections.abc import Callable, Mapping
+from functools import cache
 from typing import Any, Final
-from weakref import WeakKeyDictionary
 
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from ..data.rank_data import RankData
@@ -17,29 +16,26 @@ from ..files.processes import CommandProcess
 from ..intercept import points
 from ..intercept.entropy import ENTROPY
 from ..intercept.patch import Function
+from ..script.history.verdict import LACKING_FILE, LOST_STATE
 from ..script.model.modules import Modules
 from ..script.rank import Rank
 from ..shared import attachments
 from ..shared.features import Feature
 from ..shared.logging import logger
-from ..shared.reasons import Cause, because
-from ..shared.torch_internals import list_hooks
 from ..shared.unrecorded import unrecorded
 from .generators import get_states, set_states
 from .loaders import LoaderStates
-from .outputs import RecentOutputs
 from .saved_files import SavedFiles
 from .tensor_attachments import read_attachment, write_attachment
 from .trainings import FinishedTrainings, Place
 from .variables import Variables
 
-_WATCHED_CALLS: Final = 2
-_WATCHED_MODELS: Final = 8
 _PROGRESS_SECONDS: Final = 10.0
+_OTHER_BATCH: Final = "its loader yields another batch than before. Let the dataset draw from the global generators"
 
 
 class Resumption:
-    """What one rank needs beside its weights, its optimizer state and its record.
+    """What one rank needs beside its weights, its optimizer state, its record and the state of its loop.
 
     Attributes:
         has_save: whether the script has started again, and its save has all that.
@@ -47,27 +43,28 @@ class Resumption:
         is_exact: whether it is between a finished training and the next one, and has the weights of that moment.
         has_own_pipe: whether a shell script takes its output, and so needs the lines of a replay too.
         trust: gets the tensors that have their true values again.
+        list_copies: returns the loop's copies and averages of its weights, by name.
+        former_outputs: those in a save of version 0.4.0, which has no state of the loop; None for any other.
     """
 
-    def __init__(self, rank: Rank, data: RankData, modules: Modules, process: CommandProcess) -> None:
+    def __init__(
+        self, rank: Rank, data: RankData, modules: Modules, process: CommandProcess, variables: Variables
+    ) -> None:
         self._rank = rank
         self._data = data
         self._controller = data.controller
         self._modules = modules
         self._process = process
-        self.variables = Variables(modules)
-        self.outputs = RecentOutputs()
+        self.variables = variables
         self._loaders = LoaderStates(data, process.watch, lambda: self.is_alone, self._on_other_batch)
         self._files = SavedFiles(process, self._is_inventing, self._on_wrong_file)
-        self._trainings = FinishedTrainings(rank, modules, process, self._describe_end)
+        self._trainings = FinishedTrainings(rank, modules, process, self._describe_end, self._list_copies)
         self._saved: dict[str, Any] | None = None
         self._ending: dict[str, Any] | None = None
         self._must_restore_again = False
         self._attached_at: Place | None = None
         self._attached_variables: set[str] = set()
         self._of_framework: dict[str, Any] | None = None
-        self._watched_calls = WeakKeyDictionary[nn.Module, int]()
-        self._watched_passes = 0
         self._has_stepped = False
         self._told_at = time.monotonic()
         self._say_once: Callable[[str], None] = cache(logger.warning)
@@ -76,11 +73,12 @@ class Resumption:
         self.is_exact = False
         self.has_own_pipe = process.has_own_pipe
         self.trust: Function = lambda _: None
+        self.list_copies: Callable[[], Mapping[str, Tensor]] = dict
+        self.former_outputs: dict[str, Tensor] | None = None
 
     def install(self) -> None:
         self._loaders.install()
         self._files.install()
-        points.BACKWARD.set(Feature.RESUME, self._backward)
         points.NEW_OPTIMIZER.set(Feature.RESUME, self._on_optimizer)
         points.FIRST_UPDATE.set(Feature.RESUME, self._before_first_update)
         points.LOAD_STATE_DICT.set(Feature.RESUME, self._load_weights)
@@ -90,9 +88,8 @@ class Resumption:
         points.BEFORE_SAVE.set(Feature.RESUME, lambda: self._arrive_if_due(is_in_step=False))
         points.COPY_FOR_SAVE.set(Feature.RESUME, self._attach)
         points.TRAINING_END.set(Feature.RESUME, self._after_framework)
-        points.EPOCH_END.set(Feature.RESUME, self.outputs.clear)
         self._modules.before_death = self._trainings.on_death
-        self._rank.own_state.on_callbacks = self.variables.watch_callbacks
+        self._rank.verdict.train_again = self._process.train_again
         self._data.loading.on_obstacle = self.warn_of_loading
         self._rank.process = self._process.name if self._process.may_have_others else ""
         self._loaders.is_replaying = self.has_save
@@ -109,9 +106,6 @@ class Resumption:
     def find_next_end(self, step: int) -> int | None:
         return self._trainings.find_next_end(step) if self.is_replaying else None
 
-    def train_again(self, reason: str) -> None:
-        self._process.train_again(reason)
-
     # The beginning of each training
 
     @unrecorded
@@ -121,10 +115,6 @@ class Resumption:
             self._foresee()
         if self._has_stepped and self.is_alone and not self.is_replaying:
             self._trainings.copy_model()
-        if self._has_stepped and not self._controller.training.is_run_by_trainer:
-            self.variables.forget_outer()
-            self._watched_calls.clear()
-            self._watched_passes = 0
         points.MODULE_CALL.set(Feature.RESUME, self._on_module)
 
     def _foresee(self) -> None:
@@ -132,26 +122,12 @@ class Resumption:
         self._trainings.foresee()
         self._saved = saved = self._read_state()
         self._loaders.foresee(saved["loaders"])
-        self.outputs.foresee(saved["outputs"])
+        self.former_outputs = saved.get("outputs")
         self._rank.own_state.own_shuffle = saved["shuffle"]
 
     def _on_module(self, proceed: Function, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         self._restore_again()
         return proceed(module, *args, **kwargs)
-
-    def watch_call(self, module: nn.Module, call: Function) -> Any:
-        """Return ``call()``, a computed call of a model. The first ones show which variables it changes."""
-        count = self._watched_calls.get(module, 0)
-        if count >= _WATCHED_CALLS or len(self._watched_calls) > _WATCHED_MODELS:
-            return call()
-        self._watched_calls[module] = count + 1
-        return self.variables.watch_call(module, call)
-
-    def _backward(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
-        if self._watched_passes >= _WATCHED_CALLS or not self.is_alone:
-            return proceed(*args, **kwargs)
-        self._watched_passes += 1
-        return self.variables.watch_backward(partial(proceed, *args, **kwargs))
 
     @unrecorded
     def _end_first_steps(self) -> None:
@@ -159,7 +135,6 @@ class Resumption:
         if not self.has_save and self._rank.number == 0:
             self._files.give_up_hidden()
         points.MODULE_CALL.set(Feature.RESUME, None)
-        self.variables.end_setup()
 
     @unrecorded
     def _before_first_update(self, optimizer: Optimizer) -> None:
@@ -167,7 +142,6 @@ class Resumption:
         if not self._controller.syncs.has_synced:
             return
         points.MODULE_CALL.set(Feature.RESUME, None)
-        self.variables.end_setup()
         if self.is_alone:  # (the next sync point may be many steps away)
             self._modules.survey(begins_training=False)
         if not self.is_replaying and self.is_alone:
@@ -219,17 +193,26 @@ class Resumption:
             self._of_framework = {"variables": self.variables.describe(), "files": self._describe_files()}
         elif self._ending is not None and self._ending["at end"] is not None:
             set_states(self._ending["at end"])
-        self.variables.forget_outer()
 
     def _describe_end(self, place: Place) -> dict[str, Any]:
         """That of a framework is from before the next one has made its folders. A plain loop has its last save."""
         if self._of_framework is not None:
             return self._of_framework
         is_plain = not self._controller.training.is_run_by_trainer  # (a framework has evaluated since its last step)
-        saved = self._read_state() if is_plain and self._attached_at == place else None
-        variables = saved["variables"] if saved else self.variables.describe()
+        with self._process.watch.paused():
+            is_saved = is_plain and self._attached_at == place
+            saved = read_attachment(self._process.attachments, self._last_variables) if is_saved else None
+        variables = saved or self.variables.describe()
         has_died = not saved and not self._attached_variables <= variables["values"].keys()
         return {"variables": None if has_died else variables, "files": self._describe_files()}
+
+    def _list_copies(self) -> Mapping[str, Tensor]:
+        return self.list_copies()
+
+    @property
+    def _last_variables(self) -> str:
+        """The name of a file that stays on this machine."""
+        return f".variables-{self._rank.number}"
 
     def _describe_files(self) -> dict[str, Any]:
         return self._files.describe() if self._rank.number == 0 else {}
@@ -257,19 +240,17 @@ class Resumption:
         variables = self.variables.describe()
         self._attached_at = self._place
         self._attached_variables = set(variables["values"])
-        self._watched_passes = 0  # A hook may begin to act only later.
-        self._watched_calls.update({one: 0 for one in self._watched_calls if any(map(list_hooks, one.modules()))})
         state = {
             "place": (*self._place, not self._rank.is_sync_in_step),
             "generators": get_states(with_devices=True),
             "shuffle": self._data.shuffle.describe(),
             "loaders": self._loaders.describe(),
-            "variables": variables,
-            "outputs": self.outputs.describe(),
         }
         try:
             with self._process.watch.paused():
                 write_attachment(self._process.attachments, f"{attachments.STATE}-{self._rank.number}", state)
+                if not self._controller.training.is_run_by_trainer:
+                    write_attachment(self._process.attachments, self._last_variables, variables)
             if self._rank.number == 0:
                 self._files.attach()
         except OSError as e:
@@ -288,35 +269,24 @@ class Resumption:
         self._ending = None
         self._must_restore_again = False
         self._saved = {"place": saved["place"]}
-        self._attached_at = self._place
         self._files.restore(self._rank.number == 0, self._rank.wait_for_ranks)
-        self.outputs.foresee({})
         if is_late:
             return
         set_states(saved["generators"])
         self._trainings.after_update(self._place)  # (the save may follow the last step of a training)
-        if lacking := self.variables.adopt(saved["variables"]):
-            names = ", ".join(lacking[:3])
-            self._deviate(f"it lacks {names}", "Keep such state as numbers or tensors, and large tensors as buffers")
+        if "variables" in saved and (lacking := self.variables.adopt(saved["variables"])):  # (version 0.4.0)
+            self._rank.verdict.fail(LOST_STATE.format(", ".join(lacking[:3])))
 
     # What differs
 
     def _on_other_batch(self) -> None:
-        advice = "If its dataset has a generator of its own, let it draw from the global ones instead"
-        self._deviate("its loader yields another batch than before the save", advice)
+        self._rank.verdict.fail(_OTHER_BATCH)
 
     def _on_wrong_file(self, name: str) -> None:
         if self.is_replaying:
             self.is_exact = False
-        elif name:
-            self._deviate(f"it has read a later version of {name}", "Check what it has done with that")
         else:
-            self._rank.publish_false_past()
-
-    def _deviate(self, difference: str, advice: str) -> None:
-        self._controller.training.note_deviation(because(Cause.OTHER_TRAINING, difference))
-        self._rank.publish_false_past()
-        self._say_once(f"the restarted script trains on, but {difference}. So its result may not be its own. {advice}")
+            self._rank.verdict.fail(LACKING_FILE.format(name or "a file"))
 
     def warn_of_slow_replay(self, work: str, advice: str) -> None:
         if self._rank.number == 0 and self._controller.training.is_alone:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
@@ -40,12 +40,19 @@ _MAX_REPLACED_BYTES: Final = 256 << 20
 class FinishedTrainings:
     """The ends of the trainings of one rank. Each has an attachment with the tensors, and one with all else.
 
-    ``describe`` gets the place of an end, and returns the script's files and variables.
+    ``describe`` gets the place of an end, and returns the script's files and variables. ``list_copies`` returns
+    the loop's copies of its weights.
     """
 
     def __init__(
-        self, rank: Rank, modules: Modules, process: CommandProcess, describe: Callable[[Place], dict[str, Any]]
+        self,
+        rank: Rank,
+        modules: Modules,
+        process: CommandProcess,
+        describe: Callable[[Place], dict[str, Any]],
+        list_copies: Callable[[], Mapping[str, Tensor]],
     ) -> None:
+        self._list_copies = list_copies
         self._rank = rank
         self._modules = modules
         self._attachments = process.attachments
@@ -111,7 +118,7 @@ class FinishedTrainings:
 
     def _list_tensors(self, place: Place, dying: Iterable[Contents] = (), *, is_all: bool = False) -> dict[str, Tensor]:
         trained = {id(x): (name, x) for name, x in self._rank.trained_tensors.items()}
-        found = {**self._rank.own_state.tensors.list_copies(), **dict(trained.values())}
+        found = {**self._list_copies(), **dict(trained.values())}
         for one in (one for one in (*dying, *self._modules) if one.created_at < place[0]):
             for key, x in (one.parameters | one.buffers).items():
                 if id(x) not in trained and (is_all or one.has_changed(key, x) or not one.is_of_set_up):

@@ -9,9 +9,10 @@ from __future__ import annotations
 import copy
 import inspect
 import random
-from collections.abc import Callable, Iterable, Iterator, Sized
-from contextlib import suppress
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from functools import partial
+from types import ModuleType
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -19,7 +20,7 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdRef
 
 from ..script.history.attribute_values import write_value
-from ..script.history.attributes import is_helper, is_of_script, list_attributes, number_alike
+from ..script.history.attributes import is_helper, is_of_framework, is_of_script, list_attributes, number_alike
 from ..script.model.modules import Modules
 from ..shared.optional_numpy import HAS_NUMPY, np
 from ..shared.torch_internals import count_writes, list_backward_hooks, list_hooks, without_subclasses
@@ -28,8 +29,7 @@ _OF_PYTORCH: Final = frozenset(vars(nn.Module()))
 _WRAPPERS: Final = ("torch.nn.parallel", "torch.distributed", "torch._dynamo", "torch.jit", "torch.fx")
 _LIGHTNING: Final = ("lightning", "pytorch_lightning")
 _PLAIN: Final = (bool, int, float, str, type(None))
-_DEPTH: Final = 2
-_MAX_BYTES: Final = 256 << 20
+_DEPTH: Final = 3
 _ACTIVATION_BYTES: Final = 1 << 20
 """A larger tensor with a graph is from the last forward pass, and the next one replaces it."""
 _MAX_ITEMS: Final = 64
@@ -43,14 +43,23 @@ class _Globals:
         self.__dict__ = function.__globals__
 
 
+class _Items:
+    """Shows the items of a list, a tuple or a dict as attributes. They cannot be assigned."""
+
+    def __init__(self, container: Any) -> None:
+        pairs = container.items() if isinstance(container, dict) else enumerate(container)
+        self.__dict__ = {str(key): item for key, item in pairs}
+
+
 class _Variable(NamedTuple):
     holder: object
     name: str
 
     def get(self) -> Any:
-        with suppress(ValueError):  # (an empty cell)
+        try:
             return getattr(self.holder, self.name, None)
-        return None
+        except ValueError:  # (an empty cell)
+            return None
 
     def read(self) -> Any:
         """A generator stands for its state."""
@@ -61,9 +70,11 @@ class _Variable(NamedTuple):
             return x.get_state()
         return x.getstate() if type(x) is random.Random else x
 
-    def write(self, value: Any) -> None:
+    def write(self, value: Any, is_written: Callable[[Tensor], bool]) -> None:
         """Containers and tensors change in place, since the script may have other names for them."""
         x = self.get()
+        if (value := _fill(x, value, is_written)) is x:
+            return
         if HAS_NUMPY and isinstance(x, np.random.Generator):
             x.bit_generator.state = value
         elif isinstance(x, torch.Generator) or (HAS_NUMPY and isinstance(x, np.random.RandomState)):
@@ -84,18 +95,30 @@ class _Variable(NamedTuple):
 
 
 class Variables:
-    """The variables of one rank that a replay would leave wrong."""
+    """The variables of one rank that a replay would leave wrong.
+
+    Attributes:
+        is_of_model: tells whether a tensor has the memory of a module or an optimizer, and so must not be replaced.
+        is_written: tells whether the script changes a tensor in place, so that its views must stay views of it.
+    """
 
     def __init__(self, modules: Modules) -> None:
+        self.is_of_model: Callable[[Tensor], bool] = lambda _: False
+        self.is_written: Callable[[Tensor], bool] = lambda _: False
         self._modules = modules
         self._initial: dict[str, object] = {}
         self._outer: dict[str, _Variable] = {}
         self._of_calls: dict[str, None] = {}
         self._candidates: dict[str, _Variable] = {}
+        self._of_hooks: dict[str, _Variable] = {}
+        """The candidates that hooks of the backward pass may change."""
+        self._callbacks: dict[str, object] = {}
         self._surveyed: set[str] = set()
 
     def _list_all(self) -> dict[str, _Variable]:
-        found = dict(self._outer)
+        found = dict(pair for name, one in self._outer.items() for pair in _with_parts(name, one, _DEPTH))
+        for name, callback in self._callbacks.items():
+            found |= dict(_list_parts(name, callback, _DEPTH))
         for name, module in self._modules.list_named().items():
             found |= _list_of_module(name, module)
         return found
@@ -113,13 +136,19 @@ class Variables:
         """A closure may have the model of a finished training, which must be free to die."""
         self._outer = {}
         self._candidates = {}
+        self._of_hooks = {}
+        self._callbacks = {}
 
-    def watch_callbacks(self, callbacks: Iterable[object]) -> None:
+    def watch_callbacks(self, callbacks: Sequence[object]) -> None:
         """While a framework runs the loop, only its callbacks can change their outer variables."""
         kinds = (kind for one in callbacks for kind in type(one).__mro__ if is_of_script(kind))
         self._outer = _list_outer(method for kind in kinds for method in vars(kind).values())
         self._candidates |= self._outer
+        others = (one for one in callbacks if not isinstance(one, nn.Module))
+        self._callbacks = number_alike((f"callback {type(one).__name__}", one) for one in others)
+        own = (pair for name, one in self._callbacks.items() for pair in _list_parts(name, one, _DEPTH))
         self._initial = {name: _summarize(one) for name, one in self._outer.items()} | self._initial
+        self._initial |= {name: _summarize(one) for name, one in own}
 
     def watch_call(self, module: nn.Module, call: Callable[[], Any]) -> Any:
         """Return ``call()``, and note the variables that it changes."""
@@ -140,31 +169,44 @@ class Variables:
             self._of_calls[name] = None
         return result
 
-    def watch_backward(self, call: Callable[[], Any]) -> Any:
-        """Return ``call()``, a backward pass, and note the variables that its hooks change."""
+    def find_backward_hooks(self) -> None:
         modules = self._modules.list_named().values()
         parameters = (x for module in modules for x in nn.Module.parameters(module, recurse=False))
-        outer = _list_outer(hook for owner in (*modules, *parameters) for hook in list_backward_hooks(owner))
-        before = {name: _summarize(one) for name, one in outer.items()}
+        self._of_hooks = _list_outer(hook for owner in (*modules, *parameters) for hook in list_backward_hooks(owner))
+        self._candidates |= self._of_hooks
+
+    def watch_outer(self, call: Callable[[], Any], *, is_backward: bool = False) -> Any:
+        """Return ``call()``, and note which outer variables it is the first to change. A hook may act only rarely."""
+        candidates = self._of_hooks if is_backward else self._candidates
+        if not (watched := [pair for pair in candidates.items() if pair[0] not in self._outer]):
+            return call()
+        with without_subclasses():
+            before = [_glance(one.get()) for _, one in watched]
         result = call()
-        self._candidates |= outer
-        self._outer |= {name: one for name, one in outer.items() if before[name] != _summarize(one)}
+        with without_subclasses():
+            changed = dict(pair for pair, old in zip(watched, before, strict=True) if old != _glance(pair[1].get()))
+        self._outer |= changed
+        self._of_calls |= {} if is_backward else dict.fromkeys(changed)
         return result
 
     def _find(self, name: str) -> _Variable | None:
-        """A module must be free to die."""
+        """Return None if the script has no such module, callback or outer variable."""
         if name in self._candidates:
             return self._candidates[name]
-        first, *path = name.split(".")
-        holder: Any = self._modules.find(first)
-        for part in path[:-1]:
-            holder = getattr(holder, part, None)
-        return None if holder is None else _Variable(holder, path[-1])
+        path, _, key = name.rpartition(".")
+        if not path:
+            return None
+        holder = self._callbacks[path] if path in self._callbacks else self._modules.find(path)
+        if holder is None and (outer := self._find(path)) is not None:
+            holder = outer.get()
+            return _Variable(_Items(holder) if isinstance(holder, (list, tuple, dict)) else holder, key)
+        return None if holder is None else _Variable(holder, key)
 
     # The record
 
     def _list_of_calls(self) -> dict[str, _Variable]:
-        return {name: one for name in self._of_calls if (one := self._find(name)) is not None}
+        found = {name: self._find(name) for name in self._of_calls}
+        return {name: one for name, one in found.items() if one is not None and one.holder is not None}
 
     def count_items(self) -> dict[str, Any]:
         """Call it before a call of a model."""
@@ -177,7 +219,7 @@ class Variables:
 
     def repeat_changes(self, changes: dict[str, Any]) -> None:
         for name, change in changes.items():
-            if (one := self._find(name)) is not None:
+            if (one := self._find(name)) is not None and one.holder is not None:
                 object.__setattr__(one.holder, one.name, _apply_change(one.get(), change))
 
     # The save
@@ -185,39 +227,68 @@ class Variables:
     def describe(self) -> dict[str, Any]:
         """Return the values of those that have changed, and the lengths of those that cannot be saved."""
         values: dict[str, Any] = {}
-        lengths: dict[str, int | None] = {}
-        room = _MAX_BYTES
+        lengths: dict[str, int] = {}
         with without_subclasses():
             for name, one in self._list_all().items():
                 if name not in self._of_calls and name in self._initial and self._initial[name] == _summarize(one):
                     continue
-                x = one.read()
-                tensors: list[Tensor] = []
-                is_whole = write_value(x, (), tensors).is_whole
-                if any(y.grad_fn is not None and y.nbytes > _ACTIVATION_BYTES for y in tensors):
-                    is_whole = False
-                elif (size := sum(y.nbytes for y in tensors)) > room:
-                    lengths[name] = None
-                    continue
-                if is_whole:
+                if _can_save(x := one.read(), self.is_of_model):
                     values[name] = copy.copy(x) if isinstance(x, (list, dict)) else x
-                    room -= size
-                elif isinstance(x, (list, dict, set, tuple)):
-                    lengths[name] = len(x)
+                elif (length := _find_length(x)) is not None:
+                    lengths[name] = length
         return {"values": values, "lengths": lengths}
+
+    def list_tensors(self) -> list[Tensor]:
+        """Return those that :meth:`describe` includes."""
+        tensors: list[Tensor] = []
+        write_value(self.describe(), (), tensors)
+        return tensors
 
     def adopt(self, described: dict[str, Any]) -> list[str]:
         """Take the values of the save, and return the names of the variables that stay wrong."""
+        lacking = []
         for name, value in described["values"].items():
-            if (one := self._find(name)) is not None:
-                if not (isinstance(value, _PLAIN) and type(one.get()) is type(value) and one.get() == value):
-                    one.write(value)
-                self._initial[name] = None
-                self._outer |= {name: one} if name in self._candidates else {}
-        found = {name: self._find(name) for name in described["lengths"]}
-        sizes = {name: len(x) if one and isinstance(x := one.get(), Sized) else 0 for name, one in found.items()}
-        lacking = [name for name, one in found.items() if one and described["lengths"][name] != sizes[name]]
+            if (one := self._find(name)) is None:
+                continue
+            if one.holder is None or type(one.holder) is _Items:  # The replay has not made this helper.
+                lacking.append(name)
+                continue
+            if not (isinstance(value, _PLAIN) and type(one.get()) is type(value) and one.get() == value):
+                one.write(value, self.is_written)
+            self._initial[name] = None
+            self._outer |= {name: one} if name in self._candidates else {}
+        for name, length in described["lengths"].items():
+            if (one := self._find(name)) is not None and length != (_find_length(one.get()) or 0):
+                lacking.append(name)
         return [name.partition("@")[0] + "." + name.partition(".")[2] if "@" in name else name for name in lacking]
+
+
+def _can_save(x: Any, is_of_model: Callable[[Tensor], bool]) -> bool:
+    tensors: list[Tensor] = []
+    is_whole = write_value(x, (), tensors).is_whole
+    has_activations = any(y.grad_fn is not None and y.nbytes > _ACTIVATION_BYTES for y in tensors)
+    return is_whole and not (has_activations or any(map(is_of_model, tensors)))
+
+
+def _fill(own: Any, value: Any, is_written: Callable[[Tensor], bool]) -> Any:
+    """Return the value, with the script's own tensors wherever it changes those in place."""
+    if isinstance(own, Tensor) and isinstance(value, Tensor):
+        if (own.shape, own.dtype) != (value.shape, value.dtype) or not is_written(own):
+            return value
+        with torch.inference_mode(own.is_inference()):
+            own.data.copy_(value)
+        return own
+    if type(own) is type(value) is list:
+        return [*(_fill(x, y, is_written) for x, y in zip(own, value, strict=False)), *value[len(own) :]]
+    if isinstance(own, dict) and isinstance(value, dict):
+        value.update({key: _fill(own[key], item, is_written) for key, item in value.items() if key in own})
+    return value
+
+
+def _find_length(x: Any) -> int | None:
+    """Return that of a container, or of a table such as those of pandas."""
+    is_table = hasattr(type(x), "columns") and isinstance(x, Sized)
+    return len(x) if is_table or isinstance(x, (list, dict, set, tuple, deque)) else None
 
 
 def _is_own(module: nn.Module) -> bool:
@@ -236,12 +307,35 @@ def _list_of_module(name: str, module: nn.Module) -> dict[str, _Variable]:
 def _with_parts(name: str, variable: _Variable, depth: int) -> Iterator[tuple[str, _Variable]]:
     """Yield a variable, or the attributes of its helper object."""
     x = variable.get()
-    if type(x) in _PLAIN or not (depth and is_helper(x, None) and not callable(x)):
-        if not callable(x) and not inspect.ismodule(x):
-            yield name, variable
-        return
-    for key, _ in list_attributes(x):
-        yield from _with_parts(f"{name}.{key}", _Variable(x, key), depth - 1)
+    if type(x) not in _PLAIN and depth and _is_helper(x):
+        yield from _list_parts(name, x, depth - 1)
+    elif depth and _has_helpers(x):
+        yield from _list_parts(name, _Items(x), depth)
+    elif not callable(x) and not inspect.ismodule(x):
+        yield name, variable
+
+
+def _list_parts(name: str, owner: object, depth: int) -> Iterator[tuple[str, _Variable]]:
+    for key, _ in list(vars(owner).items() if type(owner) is _Items else list_attributes(owner)):
+        yield from _with_parts(f"{name}.{key}", _Variable(owner, key), depth)
+
+
+def _has_helpers(x: Any) -> bool:
+    if type(x) not in (list, tuple, dict) or not 0 < len(x) <= _MAX_ITEMS:
+        return False
+    items = x.values() if isinstance(x, dict) else x
+    has_names = not isinstance(x, dict) or all(type(key) is str and "." not in key for key in x)
+    return has_names and all(type(item) not in _PLAIN and _is_helper(item) for item in items)
+
+
+def _is_helper(x: Any) -> bool:
+    """Return whether an object is one of the script's own, or holds a list of tensors, as a library's EMA does."""
+    if is_helper(x, None):
+        return True
+    if isinstance(x, (nn.Module, Tensor, Sized, type, ModuleType)) or is_of_framework(x):
+        return False
+    containers = (one for one in getattr(x, "__dict__", {}).values() if type(one) in (list, dict, OrderedDict) and one)
+    return any(isinstance(next(iter(one.values() if isinstance(one, dict) else one)), Tensor) for one in containers)
 
 
 def _list_outer(functions: Iterable[Any]) -> dict[str, _Variable]:
@@ -271,6 +365,17 @@ def _summarize(variable: _Variable) -> object:
         return repr(x)
     with without_subclasses():  # (a tensor that was replaced has changed, even if it has its first value again)
         return write_value(x).text, isinstance(x, Tensor) and (count_writes(x), WeakIdRef(x))
+
+
+def _glance(x: Any) -> object:
+    """Return what changes with a variable, at little cost."""
+    if type(x) in _PLAIN:
+        return x if x == x else "nan"  # noqa: PLR0124
+    if isinstance(x, dict) and len(x) <= _MAX_ITEMS:
+        return [len(item) if type(item) is list else id(item) for item in x.values()]
+    if isinstance(x, Tensor):
+        return id(x), count_writes(x)
+    return id(x), len(x) if isinstance(x, (list, dict, set, deque)) else 0
 
 
 def _count_items(x: Any) -> Any:

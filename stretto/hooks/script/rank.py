@@ -36,6 +36,7 @@ from .history.own_state import OwnState
 from .history.past import Past
 from .history.rank_history import RankHistory
 from .history.schedule_states import ScheduleStates
+from .history.verdict import Verdict
 from .link.connection import MachineConnection
 from .link.heartbeat import Heartbeat
 from .link.leader import Leader
@@ -113,17 +114,18 @@ class Rank:
         self._schedule_states = ScheduleStates(self._optimizers)
         schedules.on_scheduler = self._schedule_states.add_scheduler
         output = "" if settings.undo_log is None else settings.undo_log.root
+        self.verdict = Verdict(data.controller, self._publish_false_past)
         self.own_state = OwnState(
             data.controller,
             self._schedule_states,
             self.wait_for_checkpoints,
             output,
+            self.verdict,
             shuffle=data.shuffle,
             is_restarted=self.leader.is_restarted,
         )
         self.own_state.tensors.has_dropped = modules.has_dropped
         self.history = RankHistory(data.controller, self.leader, self.own_state)
-        self.past = Past()
 
         # The call of step() in progress
         self._outermost: Optimizer | None = None  # It may call the steps of other optimizers.
@@ -139,7 +141,7 @@ class Rank:
         points.NEW_LAMBDA_LR.set(Feature.RANK, self.overflows.add_scheduler)
         points.NEW_PLATEAU.set(Feature.RANK, lambda x: self.plateaus.setdefault(x, next(self._plateau_numbers)))
         if self._settings.options.last_step is not None:
-            points.ZERO_GRAD.set(Feature.RANK, self._on_zero_grad)
+            points.ZERO_GRAD.set(Feature.RANK, self._zero_grad)
 
     @unrecorded
     def add_optimizer(self, optimizer: Optimizer) -> None:
@@ -154,6 +156,10 @@ class Rank:
             optimizer.register_state_dict_post_hook(self._save_step)
         self.clock.lap()
         self._leave_optimizer()  # (an exception may have left a step of the optimizer that this one replaces)
+
+    @property
+    def past(self) -> Past:
+        return self.own_state.past
 
     @property
     def optimizers(self) -> list[Optimizer]:
@@ -255,7 +261,7 @@ class Rank:
         if (loss := find_loss(metrics)) is not None:
             self._connection.publish_evaluation(self._controller.counter.global_step, loss)
 
-    def publish_false_past(self) -> None:
+    def _publish_false_past(self) -> None:
         if self._connection is not None:
             self._connection.publish_false_past()
 
@@ -363,7 +369,13 @@ class Rank:
         self._model = RankModel(self._modules, self._connect(), self._kernels, self.own_state.tensors)
         self.own_state.list_module_tensors = partial(self._model.list_untrained, self._optimizers)
         if self._connect().ranks == 1:  # (of several ranks, usually only one saves)
-            self.saves = UnannouncedSaves(self._controller, self.leader, self._model.tensors, self.before_save)
+            self.saves = UnannouncedSaves(
+                self._controller,
+                self.leader,
+                self._model.tensors,
+                self.before_save,
+                self.own_state.before_unannounced_save,
+            )
 
     @unrecorded
     def after_step(self, optimizer: Optimizer, *_: object) -> None:
@@ -528,8 +540,9 @@ class Rank:
             self.before_save()
         points.EPOCH_END.fire()
 
-    def _on_zero_grad(self, _: object) -> None:
+    def _zero_grad(self, proceed: Function, /, *args: Any, **kwargs: Any) -> None:
         """A library that skips the step that ``--steps`` names only drops the gradients."""
+        proceed(*args, **kwargs)
         if self._outermost is None and not points.BACKWARD.is_running and self._has_attempted_last_step():
             self.before_save()
 
@@ -558,12 +571,8 @@ class Rank:
             needs_mirrors = arrival.needs_full_sync and len(self._optimizers) > 1
             mirrors = keeping_mirrors(self._modules, model.tensors.living.values()) if needs_mirrors else nullcontext()
             with self.clock.stopped(), mirrors:
-                orders = model.sync(
-                    arrival,
-                    list(self._optimizers),
-                    Companions(self.backward.scaler, list(self.plateaus.items())),
-                    is_alone=self._controller.training.is_alone or self._controller.training.is_undivided,
-                )
+                companions = Companions(self.backward.scaler, list(self.plateaus.items()))
+                orders = model.sync(arrival, list(self._optimizers), companions)
             self._interval.after_sync(is_full=arrival.needs_full_sync)
             self._controller.end_sync(orders, before_save=before_save)
             self.past.receive(orders.record, arrival.rank)

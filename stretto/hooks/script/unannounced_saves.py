@@ -31,11 +31,20 @@ _SAMPLED_WEIGHTS: Final = 16
 
 
 class UnannouncedSaves:
-    """The handlers that let a script with one rank make a full sync point, by ``sync``, before it uses its model."""
+    """The handlers that let a script with one rank make a full sync point, by ``sync``, before it uses its model.
+
+    ``on_place`` is called wherever that could happen, also if the script trains alone.
+    """
 
     def __init__(
-        self, controller: StepController, leader: Leader, tensors: TrainedTensors, sync: Callable[[], None]
+        self,
+        controller: StepController,
+        leader: Leader,
+        tensors: TrainedTensors,
+        sync: Callable[[], None],
+        on_place: Callable[[], None],
     ) -> None:
+        self._on_place = on_place
         self._controller = controller
         self._leader = leader
         self._tensors = tensors
@@ -72,7 +81,10 @@ class UnannouncedSaves:
     @unrecorded
     def before_save(self) -> None:
         controller = self._controller
-        if self._after_step is None or os.getpid() != self._pid or not is_main_thread():
+        if os.getpid() != self._pid or not is_main_thread():
+            return
+        self._on_place()
+        if self._after_step is None:
             return
         count, sample = self._after_step
         self._after_step = None

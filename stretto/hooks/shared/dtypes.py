@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 from typing import Final
 
 import torch
@@ -16,3 +17,9 @@ def byte_view(x: Tensor) -> Tensor:
     if flat.stride(0) != 1:  # (a column of one row counts as contiguous, but cannot be viewed as bytes)
         flat = flat.clone(memory_format=torch.contiguous_format)
     return flat.view(torch.uint8)
+
+
+def to_bytes(x: Tensor) -> bytes:
+    """Return the bytes of any dense tensor, without NumPy."""
+    raw = byte_view(x).cpu()
+    return ctypes.string_at(raw.data_ptr(), len(raw))

@@ -216,6 +216,18 @@ def innermost_dispatch_mode() -> object:
     return _python_dispatch._get_current_dispatch_mode()
 
 
+def insert_function_mode(mode: object) -> None:
+    """Enter a ``TorchFunctionMode`` beneath those of the script, so that it can leave them as usual.
+
+    Since PyTorch 2.5, the mode of a default device must stay at the bottom.
+    """
+    modes = [torch._C._pop_torch_function_stack() for _ in range(torch._C._len_torch_function_stack())]
+    has_device = modes and type(modes[-1]).__name__ == "DeviceContext" and torch.__version__ >= "2.5"
+    modes.insert(len(modes) - bool(has_device), mode)
+    for one in reversed(modes):
+        torch._C._push_on_torch_function_stack(one)
+
+
 def remove_function_mode(mode: object) -> bool:
     """Leave a ``TorchFunctionMode``, even if the script has entered others since. Return False inside its handler."""
     modes = [torch._C._pop_torch_function_stack() for _ in range(torch._C._len_torch_function_stack())]

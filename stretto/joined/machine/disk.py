@@ -342,7 +342,7 @@ class ThisDisk(Disk):
         self._kept.copy_ahead(script)
 
     def keep(self, script: Script, state: RunState) -> None:
-        if state.of(script.machine).is_behind or self._host.script is None:
+        if state.of(script.machine).is_behind or self._host.script is None or script.has_false_past:
             return
         self._kept.keep_history(self._host.script)
         self._kept_at = time.monotonic()
@@ -639,6 +639,19 @@ class ThisDisk(Disk):
             self._kept_as = display_name_of(folder.name, self._launch.resumes if folder is self._folder else ())
         except OSError as e:
             logger.warning(f"this machine cannot keep the final weights in {folder.path} ({e.strerror})")
+
+    def keep_abandoned(self) -> str:
+        if self._trainer != self._machine or (saved := self._snapshot(self._state_of_weights)) is None:
+            return ""
+        folder = RunFolder(new_name(Job(script="", command=self._launch.command)), None)
+        try:
+            folder.create()
+            write_run(folder.final_weights, saved.without_momentum())
+        except OSError as e:
+            raise DataError(
+                f"the training must begin again, but its weights cannot be kept: {e}. The save stays"
+            ) from e
+        return f"To get the weights so far, run on this machine: stretto weights FILE {folder.name}"
 
     def _offer_final(self, state: RunState) -> str:
         is_oldest = self._group.labels[0] == self._group.label

@@ -441,7 +441,7 @@ class RunningScript:
         self._order({rank: ListOptimizerState() for ranks in replicas for rank in ranks})
         if not self.is_waiting:
             return []
-        found = {ranks[0]: decode(self._ranks.answers[ranks[0]]).found for ranks in replicas}
+        found = {rank: decode(self._ranks.answers[rank]).found for ranks in replicas for rank in ranks}
         self._state_holders = StateHolders(found, replicas)
         return self._state_holders.offered
 
@@ -536,7 +536,9 @@ class RunningScript:
             )
 
     def restart_if_failed(self) -> None:
-        """Other scripts are training, so this one can rejoin them."""
+        """Other scripts are training, so this one can rejoin them, unless it has ended for lack of its past."""
+        if self.has_false_past and self.exit_code == os.EX_DATAERR:
+            self._life.give_up()
         if not (warning := self._life.plan_restart(self.global_step)):
             return
         blamed = self._shortcuts.disable_suspects(has_micro_batches=self._has_micro_batches)

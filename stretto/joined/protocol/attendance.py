@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from stretto.errors import DataError
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined.protocol import events
 from stretto.joined.protocol.ledger import origin_of
@@ -136,6 +137,22 @@ def check_leader(statuses: Sequence[Status], state: RunState, config: RunConfig)
     return events.update(state, leader=None) if has_less_data else state
 
 
+def check_pasts(statuses: Sequence[Status], state: RunState) -> None:
+    """Let the run go on only while some script has its whole past. With shared steps, no other could pass that on.
+
+    Raises:
+        DataError: none has.
+    """
+    trainers = [status for status in statuses if is_active(status, state) or status.state == "finished"]
+    candidates = trainers if state.sharing.assignments else [*trainers, *(s for s in statuses if s.state in RUNNING)]
+    if trainers and all(status.has_false_past for status in candidates):
+        raise DataError(
+            "no script is left that has its whole past, for the reason above, so the run cannot give the script's own "
+            "result. Its save stays, and stretto weights FILE has its weights. Correct the script and add --resume, or "
+            "start anew"
+        )
+
+
 def _find_successor(leader: Status, statuses: Sequence[Status], state: RunState) -> int | None:
     """Return a machine that is as far as the leader, and whose script has its past."""
     sound = [s for s in statuses if is_active(s, state) and not s.has_false_past and not has_ended_early(s, state)]
@@ -170,7 +187,8 @@ def find_final(statuses: Sequence[Status], state: RunState) -> Status | None:
         history = -own.missed, own.round, -own.admitted_at
         return status.machine == state.leader, reach(status, state), *history, -(status.machine or 0)
 
-    finished = [status for status in statuses if status.state == "finished" and state.of(status.machine).round > 0]
+    sound = (status for status in statuses if not status.has_false_past)
+    finished = [status for status in sound if status.state == "finished" and state.of(status.machine).round > 0]
     return max((status for status in finished if not has_ended_early(status, state)), key=precedence, default=None)
 
 
@@ -180,8 +198,8 @@ def compare_ends(statuses: Sequence[Status], state: RunState) -> RunState:
     has_claim = (state.sharing.has_own_loop or state.use.trainer is not None) and is_exact
     if not has_claim or (final := find_final(statuses, state)) is None:
         return state
-    if final.has_false_past:
-        return events.deviate(state, because(Cause.LACKS_STATE, "all of its history"), is_grave=True)
+    if final.state_of_script is None:  # It has loaded its own last checkpoint, and has made no step.
+        return events.deviate(state, because(Cause.LACKS_STATE, "the state outside its own checkpoint"), is_grave=True)
     others = [status for status in statuses if not state.of(status.machine).is_behind]
     has_earlier = any(s.state == "finished" and s.global_step < final.global_step for s in others)
     if not (has_earlier or any(s.state != "failed" and s.global_step > final.global_step for s in others)):

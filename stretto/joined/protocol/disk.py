@@ -56,6 +56,10 @@ class Disk:
     def settle_saved(self, *, loads: bool) -> None:
         """Make its weights those of the run, or forget it. All machines call it."""
 
+    def keep_abandoned(self) -> str:
+        """Keep the weights of a training that begins again, and return how the user gets them."""
+        return ""
+
     def forget_training(self, finished_process: str) -> None:
         """Drop the weights and the state of the script. Unless a process has finished, that trains again."""
 

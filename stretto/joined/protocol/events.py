@@ -83,7 +83,8 @@ def restart_commands(state: RunState) -> RunState:
     fresh = RunState(
         delay=state.delay, earlier_steps=state.earlier_steps, decisions=state.decisions, values=state.values
     )
-    fresh = replace(fresh, use=state.use if state.use.trainer is not None else MachineUse())
+    use = state.use if state.use.trainer is not None else MachineUse()
+    fresh = replace(fresh, use=use, abandoned_step=state.abandoned_step)
     if not state.has_begun:
         return fresh
     own = state.all_reduce
@@ -97,10 +98,11 @@ def discard_training(state: RunState) -> RunState:
     return RunState(delay=state.delay)
 
 
-def leave_training(state: RunState) -> RunState:
+def leave_training(state: RunState, *, is_abandoned: bool = False) -> RunState:
     """The machine that trains alone begins a training with other weights, or begins its training again."""
     use = MachineUse(trainer=state.use.trainer, is_undivided=True)
-    return RunState(delay=state.delay, earlier_steps=state.earlier_steps + state.global_step, use=use)
+    earlier = state.earlier_steps + state.global_step
+    return RunState(delay=state.delay, earlier_steps=earlier, abandoned_step=state.global_step * is_abandoned, use=use)
 
 
 def choose_trainer(state: RunState, machine: int) -> RunState:

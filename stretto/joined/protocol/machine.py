@@ -17,7 +17,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from stretto.core.user_messages import Detail, UserMessage
-from stretto.errors import Disagreement, NetworkError, ScriptFailed, StrettoError, UsageError
+from stretto.errors import DataError, Disagreement, NetworkError, ScriptFailed, StrettoError, UsageError
 from stretto.hooks.messages.leader import RETRY
 from stretto.hooks.shared.reasons import Reason
 from stretto.joined.protocol import (
@@ -230,12 +230,28 @@ class Machine:
         if self.state.use.trainer is None:
             raise UsageError("machines that share their steps cannot begin another training; give that its own run")
         if reason:
-            self._say(f"the training begins again after {self.state.global_step:,} steps, because {reason}")
-            self._close_script()
+            self._abandon_training(reason)
         self._disk.forget_training(finished)
         self._begin_reports_anew()
-        self.state = events.leave_training(self.state)
+        self.state = events.leave_training(self.state, is_abandoned=bool(reason))
         return True
+
+    def _abandon_training(self, reason: str) -> None:
+        """A script that cannot be restored begins again, as long as it gets further each time.
+
+        Raises:
+            DataError: it has not, as under a time limit.
+        """
+        self._settle_saved(loads=True)
+        self._close_script()
+        step = self.state.global_step
+        if 0 < step <= self.state.abandoned_step:
+            raise DataError(
+                f"the script cannot continue from step {step:,}, because {reason}. It has begun again before, and has "
+                "got no further. The save stays. Correct the script and add --resume, or start anew"
+            )
+        advice = self._disk.keep_abandoned()
+        self._say(f"the training begins again after {step:,} steps, because {reason}" + (advice and f". {advice}"))
 
     def _retry_without(self, shortcuts: frozenset[str], *, keeps_progress: bool) -> None:
         config = self._weights.config
@@ -348,6 +364,7 @@ class Machine:
         self.state = agreement.measure(self.state, statuses)
         stalled = attendance.find_stalled(statuses, self.state)
         self.state = attendance.check_leader(statuses, attendance.time_out(self.state, stalled), self._weights.config)
+        attendance.check_pasts(statuses, self.state)
         self._notices.on_statuses(statuses, stalled, self.state, self._weights.config)
         self._disk.on_statuses(statuses, self.state)
         self._progress.on_statuses(statuses, self.state, self._weights.config)
@@ -570,9 +587,7 @@ class Machine:
             return code
         if own.state in RUNNING or attendance.has_ended_early(own, self.state):
             return ScriptFailed.exit_code
-        if self.state.use.is_spare(own.machine):
-            return max(status.exit_code for status in statuses) or ScriptFailed.exit_code
-        return own.exit_code if own.state == "failed" else 0
+        return own.exit_code or max(status.exit_code for status in statuses) or ScriptFailed.exit_code
 
     def _summarize(self, statuses: Sequence[Status], final: Status | None) -> tuple[Sequence[Detail | str], str]:
         """Return the last lines, and the result, which follows when the files have been delivered."""
@@ -591,9 +606,7 @@ class Machine:
         speedup = self._progress.finish(statuses, included, config, texts, harm)
         has_all_data = is_complete(tally, state)
         is_news = self._notices.is_news(find_deviation(state))
-        verdict = summarize_model(
-            state, config, has_all_data=has_all_data, has_false_past=final.has_false_past, explains=is_news
-        )
+        verdict = summarize_model(state, config, has_all_data=has_all_data, explains=is_news)
         advice = self._progress.advice_for_speed
         lines = [Detail(account) if has_all_data else account, *remarks]
         if harm or advice:

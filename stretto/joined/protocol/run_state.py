@@ -94,6 +94,7 @@ class RunState(Struct, frozen=True, kw_only=True):
         round: the number of rounds in which a script took part.
         global_step: the step of the furthest script.
         earlier_steps: those of the command's earlier processes, and those that were discarded.
+        abandoned_step: after which this training has last begun again, since its script could not be restored.
         leader: the machine whose script decides the learning rates and the end, and whose files are the result.
         rates: the learning rates of the leader, or of the furthest script while the leader lags.
         has_old_rates: whether that script was missing from the last round.
@@ -124,6 +125,7 @@ class RunState(Struct, frozen=True, kw_only=True):
     round: int = 0
     global_step: int = 0
     earlier_steps: int = 0
+    abandoned_step: int = 0
     leader: int | None = None
     rates: Rates = {}
     has_old_rates: bool = False

@@ -33,14 +33,16 @@ class StateTransfer:
         self._plan = plan
         self._labels = {status.machine: status.label for status in statuses}
         self._script = script
+        self._lack_past = {status.machine for status in statuses if status.has_false_past}
 
     def copy_optimizer_state(self, state: RunState, receivers: Collection[int]) -> RunState:
         """Give the ``receivers`` the state of the optimizers, the ``GradScaler`` and any ``ReduceLROnPlateau``.
 
-        The sender is the first script whose update has counted. If it fails, the next one takes its place.
+        The sender is the first script whose update has counted, and which has its whole past. If it fails,
+        the next one takes its place.
         """
         active = [one.machine for one in self._plan.participants if not state.of(one.machine).is_behind]
-        senders = list(self._plan.weights or active)
+        senders = [machine for machine in self._plan.weights or active if machine not in self._lack_past]
         if not set(receivers).difference(senders[:1]):
             return state
         state = events.unite_optimizers(state)
@@ -69,7 +71,7 @@ class StateTransfer:
         plan = self._plan
         if not plan.admitted:
             return
-        for sender in sorted(plan.weights, key=lambda machine: machine != plan.state.leader):
+        for sender in sorted(plan.weights.keys() - self._lack_past, key=lambda m: (m != plan.state.leader, m)):
             own = self._script_among([sender])
             offered = [own.history] if own is not None and own.history is not None else []
             if found := gather(self._group, offered, list[TrainingHistory]).get(self._labels[sender]):

@@ -216,6 +216,7 @@ class SavedState(Struct):
     all_reduce: SavedAllReduce = field(default=SavedAllReduce(), name="sums")
     use: SavedMachineUse = SavedMachineUse()
     earlier_steps: int = 0
+    abandoned_step: int = 0
 
 
 class SavedStateTensor(Struct):

@@ -13,6 +13,7 @@ from typing import Any, Final
 import torch
 
 from ...intercept.patch import assigned, replace, replaced
+from ...script.history.verdict import LOST_METRICS
 from ...shared.reasons import Cause, because
 from ...shared.recipes import Recipe
 from ...shared.shortcuts import SKIPPING
@@ -251,7 +252,7 @@ class _Fitting:
     def _call_hook(self, original: Callable[..., Any], trainer: Any, name: str, /, *args: Any, **kwargs: Any) -> Any:
         if trainer is not self._trainer:
             return original(trainer, name, *args, **kwargs)
-        with self._context.rank.own_state.running_callback():
+        with self._context.rank.own_state.running_callback(may_train=not name.startswith("on_")):
             result = self._call_own_hook(original, name, *args, **kwargs)
         self._control.after_hook(name)
         return result
@@ -282,7 +283,7 @@ class _Fitting:
         return not self._controller.orders.may_save and trainer.global_step != trainer.max_steps and not is_last_epoch
 
     def _should_validate(self, original: Callable[..., bool], /, *args: Any, **kwargs: Any) -> bool:
-        """A scheduler that waits for a plateau fails without its metric, and so may a hook of the script."""
+        """A replay skips the validations, unless a hook of the script has failed without them."""
         is_due = self._control.should_validate(is_due=original(*args, **kwargs))
         trainer = self._trainer
         next_validation = self._skipped_epoch + (trainer.check_val_every_n_epoch or 1)
@@ -294,13 +295,11 @@ class _Fitting:
             return True
         if any(getattr(callback, "monitor", None) for callback in trainer.callbacks):
             self._context.note_skipped_evaluation()
-        has_plateau = any(config.reduce_on_plateau for config in trainer.lr_scheduler_configs)
-        if has_plateau or not self._context.data.shortcuts.begin(SKIPPING):
-            self._context.say_once(
-                "the validations of finished steps run again, but with other weights. Their numbers are wrong, so keep "
-                "a best value in an attribute of the module or a callback, which is restored"
-            )
+        if not self._context.data.shortcuts.begin(SKIPPING):
+            if not self._context.rank.past.continues_save:  # (that puts back all variables and files)
+                self._context.rank.verdict.fail(LOST_METRICS)
             return True
+        self._control.recall_validation()
         self._skipped_epoch = trainer.current_epoch
         if self._context.data.streams.keeps_orders:  # (the next order follows from what these iterators draw)
             validation = trainer.fit_loop.epoch_loop.val_loop

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -61,12 +62,34 @@ class LightningControl:
             self._context.count_loaded_steps(self._trainer.global_step)
         if hook in ("on_train_batch_start", "on_validation_start", "on_train_epoch_end"):
             self._metrics = {}
-        if has_monitors and self._is_monitored(hook) and self._context.controller.orders.may_save:
-            own = {name: x for name, x in self._trainer.callback_metrics.items() if _is_number(x)}
-            shared = self._leader.share(f"metrics {hook} {self._place}", {name: x.item() for name, x in own.items()})
-            self._metrics = {name: torch.full_like(own[name], x) for name, x in shared.items() if name in own}
-            if hook == "on_validation_end":
-                self._context.rank.report_evaluation(shared)
+        if not (has_monitors and self._is_monitored(hook)):
+            return
+        if self._context.controller.orders.may_save:
+            self._share_metrics(hook)
+        elif hook == "on_validation_end":
+            self.recall_validation()
+
+    def _share_metrics(self, hook: str) -> None:
+        """The run keeps those of each validation, for a script that replays its steps."""
+        own = {name: x for name, x in self._trainer.callback_metrics.items() if _is_number(x)}
+        is_kept = hook == "on_validation_end" and self._context.controller.division.is_in_lockstep
+        numbers = {name: x.item() for name, x in own.items()}
+        shared = self._leader.share(f"metrics {hook} {self._place}", numbers, is_kept=is_kept)
+        self._metrics = {name: torch.full_like(own[name], x) for name, x in shared.items() if name in own}
+        if hook == "on_validation_end":
+            self._context.rank.report_evaluation(shared)
+
+    def recall_validation(self) -> None:
+        """Give a replaying script the metrics that this validation has had.
+
+        A run of version 0.4.0 has kept none. A scheduler that waits for a plateau fails without its metric, and gets
+        its state back later.
+        """
+        trainer = self._trainer
+        unknown = {config.monitor: math.nan for config in trainer.lr_scheduler_configs if config.reduce_on_plateau}
+        kept = self._leader.share(f"metrics on_validation_end {self._place}", unknown, is_kept=True)
+        device = trainer.lightning_module.device
+        trainer.callback_metrics.update({name: torch.tensor(x, device=device) for name, x in kept.items()})
 
     def _is_monitored(self, hook: str) -> bool:
         trainer = self._trainer

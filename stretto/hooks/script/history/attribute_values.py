@@ -89,6 +89,8 @@ class _Writer:
             return {"path": [self._write_text(str(x))]}
         if kind is bytes and self._tensors is not None:
             return {"bytes": [base64.b64encode(x).decode()]}
+        if kind is nn.Parameter and self._tensors is not None:
+            return {"parameter": [self._write_tensor(x), x.requires_grad]}
         if kind is Tensor:
             return self._write_tensor(x)
         if HAS_NUMPY and isinstance(x, (np.ndarray, np.generic)) and x.dtype.kind in "biuf" and self._fits(x.size):
@@ -145,6 +147,8 @@ def _read(tagged: dict[str, Any], roots: Sequence[str], tensors: Sequence[Tensor
             x = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu" if on_cpu else _find_device(device))
             byte_view(x).copy_(tensors[index])
             return x
+        case "parameter", [x, requires_grad]:
+            return nn.Parameter(x, requires_grad)
         case "bytes", [text]:
             return base64.b64decode(text)
         case "array", [items, dtype, shape]:

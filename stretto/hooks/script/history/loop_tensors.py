@@ -1,8 +1,8 @@
-"""The tensors that a loop keeps beside its weights and its optimizer state: buffers, moving averages, a best model.
+"""What a loop keeps beside its weights and its optimizer state: buffers, moving averages, a best model, variables.
 
-A script that catches up gets these from a script that has gone on. One that trains alone has nobody to ask, so they
-are saved with its optimizer state. Like the rest of its history, they belong to one place in a step, such as before
-the update of a moving average. So they wait here until the script has come to that place.
+All that is saved with the optimizer state, and travels with it to a script that catches up. Like the rest of its
+history, it belongs to one place in a step, such as before the update of a moving average. So it waits here until the
+script has come to that place.
 """
 
 from __future__ import annotations
@@ -21,38 +21,32 @@ MAY_BE_CACHE: Final = "not persistent: "
 OF_MODULE: Final = " of "
 """Stands before the name of the module in the label of its tensor."""
 COPIED_AT: Final = " copied at "
-"""Stands between the key and the place in the label of a copy from a ``state_dict``."""
+"""Stands between the key and the place in the label of a copy from a ``state_dict``, in a save of version 0.4.0."""
+KEPT: Final = "kept "
+"""Begins the label of a large tensor that follows from the weights. All ranks of DDP have the same ones."""
+OF_RANK: Final = "state of rank "
+"""Begins the label of what each rank has for itself. Its number follows."""
 
 
 class LoopTensors:
-    """The saved bytes of such tensors. A name ends with their number.
+    """The bytes of such tensors. A name has their label, and ends with their number.
 
     Attributes:
-        list_copies: returns the loop's copies of its ``state_dict``, by name.
+        list_state: returns the bytes of the loop's own state, by label.
         has_dropped: tells whether a module of this name has died.
+        received: the bytes that wait for their place, by label.
     """
 
     def __init__(self) -> None:
-        self.list_copies: Callable[[], Mapping[str, Tensor]] = dict
+        self.list_state: Callable[[], Mapping[str, Tensor]] = dict
         self.has_dropped: Callable[[str], bool] = lambda _: False
         self._offered: dict[str, Tensor] = {}
-        self._received: dict[str, Tensor] = {}
-
-    @property
-    def has_received(self) -> bool:
-        return bool(self._received)
-
-    @property
-    def has_copies(self) -> bool:
-        return any(COPIED_AT in name for name in self._received)
-
-    def covers(self, label: str, x: Tensor) -> bool:
-        """Return whether this tensor is going to get its saved values."""
-        return _name(label, x) in self._received
+        self.received: dict[str, Tensor] = {}
 
     def describe(self, of_modules: Mapping[str, Tensor]) -> list[StateTensor]:
         """Return what :meth:`write` offers until :meth:`release`. Those that still wait are the right ones."""
-        self._offered = self._received or self._name_all(of_modules)
+        found = self.received or {**of_modules, **self.list_state()}
+        self._offered = {f"{LOOP_TENSOR}{label} {x.nbytes}": x for label, x in found.items() if x.numel()}
         return [StateTensor(name, "torch.uint8", x.nbytes, 0, is_averaged=False) for name, x in self._offered.items()]
 
     def release(self) -> None:
@@ -66,28 +60,27 @@ class LoopTensors:
     def read(self, memory: Tensor, offsets: Mapping[str, int]) -> None:
         for name, offset in offsets.items():
             if name.startswith(LOOP_TENSOR):
-                self._received[name] = memory[offset:][: int(name.rpartition(" ")[2])].clone()
+                label, _, nbytes = name.removeprefix(LOOP_TENSOR).rpartition(" ")
+                self.received[label] = memory[offset:][: int(nbytes)].clone()
 
-    def adopt(self, of_modules: Mapping[str, Tensor]) -> list[str]:
-        """Give the script's tensors their saved values, and return the labels of those that it does not have."""
-        own = self._name_all(of_modules)
-        for name in own.keys() & self._received.keys():
-            x = own[name]
+    def fill(self, own: Mapping[str, Tensor]) -> list[Tensor]:
+        """Give these tensors their saved values, and return those that have got them."""
+        fitting = {
+            label: x for label, x in own.items() if label in self.received and len(self.received[label]) == x.nbytes
+        }
+        for label, x in fitting.items():
             with torch.inference_mode(x.is_inference()):
-                x.data.copy_(self._received.pop(name).view(x.dtype).view(x.shape))
-        lacking = (name.removeprefix(LOOP_TENSOR) for name in self._received if MAY_BE_CACHE not in name)
-        return [label.split()[0] for label in lacking if not self._has_died(label)]
+                x.data.copy_(self.received.pop(label).view(x.dtype).view(x.shape))
+        return list(fitting.values())
+
+    def list_lacking(self) -> list[str]:
+        """Return the names of the modules' tensors and copies that are left, since the script has none like them."""
+        left = (label for label in self.received if not label.startswith((OF_RANK, KEPT, MAY_BE_CACHE)))
+        return [label.split()[0] for label in left if not self._has_died(label)]
 
     def _has_died(self, label: str) -> bool:
         """A module that the script had dropped may have been saved before the garbage was collected."""
         return OF_MODULE in label and self.has_dropped(label.partition(OF_MODULE)[2].split()[0])
 
     def forget(self) -> None:
-        self._received = {}
-
-    def _name_all(self, of_modules: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        return {_name(label, x): x for label, x in {**of_modules, **self.list_copies()}.items() if x.numel()}
-
-
-def _name(label: str, x: Tensor) -> str:
-    return f"{LOOP_TENSOR}{label} {x.nbytes}"
+        self.received = {}

@@ -12,7 +12,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
@@ -27,18 +27,16 @@ from ...shared.reasons import Cause, because
 from ...step.controller import StepController
 from .callback_files import CallbackFiles
 from .callback_states import Callback, CallbackStates
-from .loop_tensors import LoopTensors
+from .loop_tensors import COPIED_AT, LoopTensors
+from .past import Past
 from .schedule_states import RATES, ScheduleStates
+from .verdict import LACKING_FILE, LOST_STATE, Verdict
 
 _MAX_NAMES: Final = 3
-_STATE_ADVICE: Final = "Keep such state as numbers in a callback or an LRScheduler, and weights in a file"
-_EPOCHS_ADVICE: Final = "Such state is copied in full only with --divide steps"
 _CHECKPOINT_ADVICE: Final = "Let the callback save its state in checkpoints, or let the script load no checkpoint"
-_TENSOR_ADVICE: Final = "Let the script save and resume such tensors in a checkpoint of its own"
 _OWN_RESUME_ADVICE: Final = (
     "Ignore this if that checkpoint has its generators and all copies of its model. Otherwise let the script load none"
 )
-_FILE_ADVICE: Final = "Save such files in a folder, and name that with --output"
 
 
 class FrameworkState(Protocol):
@@ -88,6 +86,7 @@ class OwnState:
         on_callbacks: gets the script's callbacks when their training begins.
         own_shuffle: in a run of one machine, replaces that of the history, which is the first rank's.
         tensors: those that have come with the history. ``list_module_tensors`` returns where some of them go.
+        past: gets the others.
     """
 
     def __init__(
@@ -96,10 +95,12 @@ class OwnState:
         schedules: ScheduleStates,
         wait_for_files: Callable[[], None],
         output: str,
+        verdict: Verdict,
         *,
         shuffle: ShuffleState,
         is_restarted: bool = False,
     ) -> None:
+        self._verdict = verdict
         self._shuffle = shuffle
         self._controller = controller
         self._schedules = schedules
@@ -114,10 +115,10 @@ class OwnState:
         self.has_repeated = False
         self.awaits_past = False
         self.tensors = LoopTensors()
+        self.past = Past()
         self.on_callbacks: Callable[[Sequence[object]], None] = lambda _: None
         self.own_shuffle: str | None = None
         self.list_module_tensors: Callable[[], Mapping[str, Tensor]] = dict
-        self._told: set[str] = set()
         self._warn_once: Callable[[str], None] = cache(logger.warning)
 
     @contextmanager
@@ -133,7 +134,7 @@ class OwnState:
             self._callbacks = CallbackStates()
 
     @property
-    def _roots(self) -> tuple[str, ...]:
+    def roots(self) -> tuple[str, ...]:
         """No other machine may write to the working folder, which has the script."""
         roots = map(os.path.abspath, [*self.framework.roots, self._output] if self.framework is not None else ())
         return tuple("" if Path.cwd().is_relative_to(os.path.realpath(root)) else root for root in roots)
@@ -149,21 +150,23 @@ class OwnState:
         if self.framework is not None and not self._is_set_up:
             self._is_set_up = True
             self._watch()
-            self._callbacks.end_setup(self._roots)
+            self._callbacks.end_setup(self.roots)
             self.on_callbacks([callback.owner for callback in self.framework.callbacks])
 
     def _watch(self) -> None:
         if self.framework is not None:
-            self._callbacks.watch(self.framework.callbacks, self._roots)
+            self._callbacks.watch(self.framework.callbacks, self.roots)
             for scheduler in self.framework.schedulers:
                 self._schedules.add_scheduler(scheduler, is_new=False)
 
     @contextmanager
-    def running_callback(self) -> Iterator[None]:
+    def running_callback(self, *, may_train: bool = False) -> Iterator[None]:
+        """``may_train`` is true for a hook that may contain the model's passes, as Lightning's ``optimizer_step``."""
         if self.framework is None or not self._is_set_up:
             yield
             return
-        with self._files.recording(counts=self._controller.orders.may_save and not self.lacks_past):
+        counts = self._controller.orders.may_save and not self.lacks_past
+        with self._files.recording(counts=counts), nullcontext() if may_train else self.past.following_callback():
             yield
 
     @property
@@ -175,21 +178,21 @@ class OwnState:
             is_in_step=is_in_step,
             callbacks=self.describe_callbacks(),
             schedules=json.dumps(self._schedules.describe()),
-            roots=self._roots,
-            files=() if self.framework is None else self._files.describe(self._roots, self.framework.folders),
+            roots=self.roots,
+            files=() if self.framework is None else self._files.describe(self.roots, self.framework.folders),
             shuffle=self._shuffle.describe(),
         )
 
     def describe_callbacks(self) -> str:
         self._watch()
-        return json.dumps(self._callbacks.describe(self._roots))
+        return json.dumps(self._callbacks.describe(self.roots))
 
     # The leader's state
 
     def receive(self, history: TrainingHistory) -> None:
         if (own := history.own) is None:
             self._received = None
-            self._files.protect((), self._roots)
+            self._files.protect((), self.roots)
             return
         if self.own_shuffle is not None:
             own = replace(own, shuffle=self.own_shuffle, files=())
@@ -198,17 +201,12 @@ class OwnState:
         for name, size in json.loads(own.appended or "{}").get("sizes", {}).items():
             if os.path.isfile(name) and os.path.getsize(name) > size:
                 self._warn_once(f"{name!r} may have two entries for each step that the restart repeats")
-        self._files.protect(own.files, self._roots)
+        self._files.protect(own.files, self.roots)
 
     @property
     def lacks_past(self) -> bool:
         """Whether the script has restarted, counts its own steps, and has yet to ask for the run's past."""
         return self._may_ask and not self._controller.division.is_in_lockstep
-
-    @property
-    def is_incomplete(self) -> bool:
-        """Whether the user was told that the script lacks some of the leader's state."""
-        return bool(self._told)
 
     def after_step(self, *, is_repeating: bool = False) -> None:
         self.end_setup()
@@ -219,7 +217,7 @@ class OwnState:
         if self.framework is not None and not self._controller.division.is_in_lockstep:
             self._schedules.watch_rates()
         if self.lacks_past:
-            self._callbacks.watch_step(self._roots)
+            self._callbacks.watch_step(self.roots)
             self.has_repeated |= is_repeating
             if self._controller.syncs.has_synced and not is_repeating:
                 self._ask_for_past()
@@ -244,11 +242,11 @@ class OwnState:
         self._received = None
         self._has_past = True
         callbacks = json.loads(history.callbacks)
-        lacking = self._callbacks.adopt_at_other_step(callbacks, self._roots)
+        lacking = self._callbacks.adopt_at_other_step(callbacks, self.roots)
         lacking += self._schedules.adopt_at_other_step(json.loads(history.schedules))
         may_set_rates = any(one["changed"] for one in callbacks.values())  # (or else the rates follow the steps)
-        self._report([name for name in lacking if name != RATES or may_set_rates], _EPOCHS_ADVICE)
-        self._files.expect(history.files, self._roots)
+        self._report([name for name in lacking if name != RATES or may_set_rates])
+        self._files.expect(history.files, self.roots)
         self.check_files()  # (not every evaluation has a sync point)
 
     def before_save(self) -> None:
@@ -256,10 +254,16 @@ class OwnState:
         self.adopt_if_due(is_in_step=False)
         self._files.wait()
 
+    def before_unannounced_save(self) -> None:
+        """The script evaluates or saves inside an epoch. The state may be from such a place."""
+        if self.past.awaits_unannounced_save:
+            self.adopt_if_due(is_in_step=False)
+
     def check_files(self, *, has_ended: bool = False) -> None:
         """Wait for the leader's files, and name those that have not come."""
         self._files.wait()
-        self._report(self._files.find_lacking(accepts_later=not has_ended), _FILE_ADVICE)
+        if lacking := self._files.find_lacking(accepts_later=not has_ended):
+            self._verdict.fail(LACKING_FILE.format(_name_some(lacking)))
 
     def adopt_if_due(self, *, is_in_step: bool) -> None:
         if self._received is None:
@@ -272,29 +276,39 @@ class OwnState:
             return
         self._received = None
         self._has_past = True
-        self.adopt_callbacks(history.callbacks)
+        self.adopt_callbacks(history.callbacks, has_variables=self.past.awaits_state)
         self._adopt_schedules(json.loads(history.schedules), is_late=here > there)
-        self._files.expect(history.files, self._roots)
+        self._files.expect(history.files, self.roots)
         if here > there:
-            self._controller.training.note_deviation(because(Cause.LACKS_STATE, f"the exact state of step {step:,}"))
+            self._report([f"the exact state of step {step:,}"])
         else:
             self._shuffle.adopt(history.shuffle)
-        if here == there and self.tensors.has_received:
-            if self.framework is not None and self.tensors.has_copies:  # (a framework's replay has no true metrics)
-                self._report(["the metric by which a callback has copied the weights"], _STATE_ADVICE)
-            self._report(self.tensors.adopt(self.list_module_tensors()), _TENSOR_ADVICE)
+            self._adopt_tensors()
         self.tensors.forget()
+        self.past.arrive()
 
-    def adopt_callbacks(self, leading: str) -> None:
+    def _adopt_tensors(self) -> None:
+        if not self.tensors.received:
+            return
+        if self.framework is not None and any(COPIED_AT in label for label in self.tensors.received):
+            self._report(["the metric by which a callback has copied the weights"])
+        self.tensors.fill(self.list_module_tensors())
+        self.past.adopt()
+        if lacking := self.tensors.list_lacking():
+            self._verdict.fail(LOST_STATE.format(_name_some(lacking)), spoils_gradients=True)
+
+    def adopt_callbacks(self, leading: str, *, has_variables: bool = False) -> None:
+        """The variables of a loop's state include the attributes that are too large for a history."""
         self._watch()
-        self._report(self._callbacks.adopt(json.loads(leading), self._roots), _STATE_ADVICE)
+        lacking = self._callbacks.adopt(json.loads(leading), self.roots)
+        self._report([] if has_variables else lacking)
 
     def _adopt_schedules(self, leading: dict[str, Any], *, is_late: bool) -> None:
         if is_late and self._schedules.is_ahead_of(leading):
             return
         lacking = self._schedules.adopt(leading)
         are_rates_explained = is_late or self.framework is not None  # (a callback may have set them)
-        self._report([name for name in lacking if name != RATES or not are_rates_explained], _STATE_ADVICE)
+        self._report([name for name in lacking if name != RATES or not are_rates_explained])
 
     def check_restart(self, *, has_checkpoint: bool) -> None:
         """Name what a restarted script lacks if no history comes, as when its own checkpoint is later."""
@@ -304,20 +318,28 @@ class OwnState:
             return
         if controller.division.is_in_lockstep and not has_checkpoint:
             return
-        lacking = self._callbacks.list_changed(self._roots, has_checkpoint=has_checkpoint)
-        if has_checkpoint and controller.training.is_alone and not controller.training.recipe.counts_steps:
-            self._report(["the state outside its own checkpoint"], _OWN_RESUME_ADVICE)
+        lacking = self._callbacks.list_changed(self.roots, has_checkpoint=has_checkpoint)
         if not has_checkpoint:
-            lacking += self._schedules.list_following_metrics()
-        self._report(lacking, _CHECKPOINT_ADVICE if controller.division.is_in_lockstep else _EPOCHS_ADVICE)
+            self._report(lacking + self._schedules.list_following_metrics())
+        elif lacking:
+            self._mention_own_resume(_name_some(lacking), _CHECKPOINT_ADVICE)
+        elif controller.training.is_alone and not controller.training.recipe.counts_steps:
+            self._mention_own_resume("the state outside that checkpoint", _OWN_RESUME_ADVICE)
 
-    def _report(self, lacking: Sequence[str], advice: str) -> None:
-        if not (new := sorted(set(lacking) - self._told)):
-            return
-        self._told.update(new)
-        names = ", ".join(new[:_MAX_NAMES]) + (f" and {len(new) - _MAX_NAMES:,} more" if new[_MAX_NAMES:] else "")
-        self._controller.training.note_deviation(because(Cause.LACKS_STATE, names))
-        logger.warning(
-            f"the script of machine {self._controller.training.machine} trains on, but could not get {names} from the "
-            f"leader. Its result may ignore the earlier steps, as in its choice of the best model. {advice}"
+    def _mention_own_resume(self, lacking: str, advice: str) -> None:
+        """The script has what it would have if it resumed without Stretto."""
+        training = self._controller.training
+        training.note_deviation(because(Cause.LACKS_STATE, lacking))
+        self._warn_once(
+            f"the script of machine {training.machine} has resumed from its own checkpoint, and so lacks {lacking}, as "
+            f"it would without Stretto. {advice}"
         )
+
+    def _report(self, lacking: Sequence[str]) -> None:
+        if lacking:
+            self._verdict.fail(LOST_STATE.format(_name_some(lacking)))
+
+
+def _name_some(names: Collection[str]) -> str:
+    names = sorted(set(names))
+    return ", ".join(names[:_MAX_NAMES]) + (f" and {len(names) - _MAX_NAMES:,} more" if names[_MAX_NAMES:] else "")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
@@ -26,9 +27,33 @@ class Past:
         """Whether it has got back the weights of the training through which it has just fast-forwarded."""
         return False
 
-    def checks(self, path: Path) -> bool:
-        """Return whether a file will be compared with the model that the run has saved there."""
+    @property
+    def awaits_state(self) -> bool:
+        """Whether the state of a loop has come, and waits until the script is at its place."""
         return False
+
+    @property
+    def awaits_unannounced_save(self) -> bool:
+        """Whether that place is an evaluation or a save inside an epoch."""
+        return False
+
+    def adopt(self) -> None:
+        """The script is there. Give it that state."""
+
+    def arrive(self) -> None:
+        """It has got all that has come, so its replay is over."""
+
+    def following_callback(self) -> AbstractContextManager[None]:
+        """Surround each callback of a framework with it."""
+        return nullcontext()
+
+    @property
+    def recorded_at(self) -> float:
+        """The Unix time at which the run was where the replay is; 0 if that is not known."""
+        return 0.0
+
+    def distrust(self, paths: Collection[Path]) -> None:
+        """These files may not be the run's. The script must replace them before it reads them, or ends."""
 
     def rebuilds(self, path: Path) -> bool:
         """Return whether the replay gives a file the text that it had in the run."""

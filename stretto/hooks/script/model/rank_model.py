@@ -52,7 +52,6 @@ class RankModel:
         self, modules: Modules, connection: MachineConnection, kernels: CDLL | None, loop: LoopTensors
     ) -> None:
         self._loop = loop
-        self._is_alone = False
         self._kernels = kernels
         self._modules = modules
         self._connection = connection
@@ -69,11 +68,8 @@ class RankModel:
         self._copying = Stopwatch()
         self._optimizer_transfer: OptimizerTransfer | None = None
 
-    def sync(
-        self, arrival: Arrival, optimizers: Sequence[Optimizer], companions: Companions, *, is_alone: bool
-    ) -> Resume:
+    def sync(self, arrival: Arrival, optimizers: Sequence[Optimizer], companions: Companions) -> Resume:
         """Complete the arrival, and follow the orders of the machine process."""
-        self._is_alone = is_alone
         with torch.inference_mode(False), torch.no_grad():
             with self._arriving:
                 arrival = self._describe(arrival, optimizers)
@@ -145,7 +141,7 @@ class RankModel:
         if isinstance(order, ListOptimizerState):
             points.COPY_FOR_SAVE.fire()
             self._optimizer_transfer = OptimizerTransfer(optimizers, self.tensors.living, companions)
-            of_loop = self._loop.describe(self._changed_buffers.list_unrepeatable(optimizers)) if self._is_alone else []
+            of_loop = self._loop.describe(self._changed_buffers.list_unrepeatable(optimizers))
             return ListOptimizerState([*self._optimizer_transfer.describe(), *of_loop])
         with self._copying:
             self._copy(optimizers, written, order, memory)

@@ -305,7 +305,6 @@ class SharedSteps:
             fast_forward_until=settled if settled > order.global_step else 0,
             calls_before_admission=sharing.calls_before_admission,
             last_full_sync=sharing.last_full_sync,
-            has_predecessor=state.of(state.leader).admitted_at < state.of(machine).admitted_at,
             all_reduces=self.sync_mode(state).is_synchronous,
             is_alone=not use.exchanges,
             is_undivided=use.is_undivided,

@@ -15,7 +15,8 @@ from stretto.joined.protocol.status import Status
 
 def find_holders(statuses: Sequence[Status], final: Status) -> list[Status]:
     """Return the machines whose scripts have ended with the final model, beginning with ``final``."""
-    return [final, *(status for status in statuses if status is not final and 0 != status.checksum == final.checksum)]
+    others = (status for status in statuses if status is not final and not status.has_false_past)
+    return [final, *(status for status in others if 0 != status.checksum == final.checksum)]
 
 
 def describe_result(final: Status, speedup: str, verdict: str, place: str) -> str:
@@ -33,15 +34,14 @@ def describe_end(statuses: Sequence[Status], state: RunState, config: RunConfig)
             *_describe_early_stops(statuses, state),
             f"no script has finished; the furthest one made at least {_steps(state.global_step)}",
         ]
-    finished = sorted((s for s in statuses if s.state == "finished"), key=lambda status: status.machine or 0)
+    finished = [status for status in statuses if status.state == "finished" and not status.has_false_past]
+    finished.sort(key=lambda status: status.machine or 0)
     holders = [status for status in finished if status in find_holders(statuses, final)]
     others = [status for status in finished if status not in holders]
     place = f"the result is that of machine {final.name}, whose command has run in {final.folder}"
     who = _name_holders(final, holders, finished, config, is_alone=state.use.trainer is not None)
     may_differ = others or (len(holders) < config.machines and _has_unnamed_end(final, state, config))
     lines: list[Detail | str] = [who, place] if may_differ else [Detail(who), Detail(place)]
-    if final.has_false_past:
-        lines.append("the result may have a wrong best model or history; a warning after the restart says why")
     if division_of(config).has_shards:  # The tally of shared steps says all that is missing.
         lines += _describe_lacking_steps(final, finished, state, config)
     if may_differ:

@@ -52,12 +52,10 @@ def summarize_sync_mode(state: RunState, config: RunConfig) -> str:
     return "all-reduce the gradients"  # Their bits may still change, so only the last lines speak of them.
 
 
-def summarize_model(
-    state: RunState, config: RunConfig, *, has_all_data: bool, has_false_past: bool, explains: bool
-) -> str:
+def summarize_model(state: RunState, config: RunConfig, *, has_all_data: bool, explains: bool) -> str:
     """Return the gist of :func:`describe_model` as a sentence."""
     fidelity = judge_model(state, config) if has_all_data else "deviation"
-    verdict = _VERDICTS["unchecked" if has_false_past and fidelity in ("exact", "rounded") else fidelity]
+    verdict = _VERDICTS[fidelity]
     if state.use.trainer is not None and state.use.is_undivided:
         verdict = verdict.partition("single-machine")[0] + "the script running alone"
     elif state.sharing.has_own_loop and verdict in (_VERDICTS["exact"], _VERDICTS["rounded"]):

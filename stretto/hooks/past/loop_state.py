@@ -1,0 +1,116 @@
+"""All that a script has beside its weights, its optimizers, its modules' tensors and what it has read.
+
+That is its variables, the tensors that it keeps, and the reads since its last update. A script describes it whenever
+its optimizer state is copied. A restarted script adopts it at the same place of its loop, whether it has come from a
+save or from another machine. ``docs/compatibility.md`` has the format.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ..resuming.variables import Variables
+from ..script.history.attribute_values import read_value, write_value
+from ..script.history.loop_tensors import OF_RANK
+from ..script.history.verdict import LOST_STATE, LOST_TENSOR
+from ..script.rank import Rank
+from ..shared.dtypes import byte_view, to_bytes
+from ..shared.parts import local_part
+from ..shared.torch_internals import has_storage, without_subclasses
+from .kept import LARGE
+from .kept_values import KeptValues
+
+
+@dataclass(frozen=True)
+class Received:
+    """A state that waits for its place. ``pieces`` have the bytes of the tensors to which its description refers."""
+
+    description: dict[str, Any]
+    pieces: list[Tensor]
+    common: Mapping[str, Tensor]
+
+
+class LoopState:
+    """Packs the state of one rank into tensors of bytes, and gives it to the script again."""
+
+    def __init__(self, rank: Rank, variables: Variables, kept: KeptValues) -> None:
+        self._rank = rank
+        self._variables = variables
+        self._kept = kept
+
+    def pack(self, reads: Any, *, has_gradients: bool) -> dict[str, Tensor]:
+        """Return the state by name. ``has_gradients`` says whether the loop still needs those of its last step."""
+        rank = self._rank
+        pieces: list[Tensor] = []
+        with without_subclasses():
+            variables = write_value(self._variables.describe(), rank.own_state.roots, pieces).text
+            tensors, common = self._kept.describe(pieces)
+            gradients = self._list_gradients(pieces) if has_gradients else {}
+            description = {
+                "variables": variables,
+                "tensors": tensors,
+                "gradients": gradients,
+                "reads": reads,
+                "is_unannounced": rank.saves is not None and rank.saves.is_syncing,
+                "sizes": [x.nbytes for x in pieces],
+            }
+            parts = _join_pieces(description, pieces)
+        return common | {f"{OF_RANK}{rank.number} {name}": x for name, x in parts.items()}
+
+    def _list_gradients(self, pieces: list[Tensor]) -> dict[str, int]:
+        found = {}
+        for name, p in self._rank.trained_tensors.items():
+            if p.grad is not None and has_storage(part := local_part(p.grad)):
+                found[name] = len(pieces)
+                pieces.append(part)
+        return found
+
+    def unpack(self, received: Mapping[str, Tensor]) -> Received | None:
+        """Return this rank's state, or else that of the first rank; None if a save has none."""
+        for number in (self._rank.number, 0):
+            prefix = f"{OF_RANK}{number} "
+            if parts := {name.removeprefix(prefix): x for name, x in received.items() if name.startswith(prefix)}:
+                description = json.loads(to_bytes(parts["description"]))
+                return Received(description, _split_pieces(description["sizes"], parts), received)
+        return None
+
+    def adopt(self, state: Received) -> None:
+        """Give the script this state. What it cannot get goes to its verdict."""
+        description = state.description
+        verdict = self._rank.verdict
+        with without_subclasses(), torch.no_grad():
+            variables = read_value(description["variables"], self._rank.own_state.roots, state.pieces)
+            if lacking := self._variables.adopt(variables):
+                verdict.fail(LOST_STATE.format(", ".join(lacking[:3])), spoils_gradients=True)
+            self._kept.trust(self._variables.list_tensors())
+            self._adopt_gradients(description["gradients"], state.pieces)
+            if not self._kept.adopt(description["tensors"], state.pieces, state.common):
+                verdict.fail(LOST_TENSOR, spoils_gradients=True)
+
+    def _adopt_gradients(self, indices: Mapping[str, int], pieces: Sequence[Tensor]) -> None:
+        for name, p in self._rank.trained_tensors.items():
+            if name in indices:
+                p.grad = torch.empty_like(p)
+                part = local_part(p.grad)
+                part.copy_(pieces[indices[name]].clone().view(part.dtype).view(part.shape))
+
+
+def _join_pieces(description: dict[str, Any], pieces: Sequence[Tensor]) -> dict[str, Tensor]:
+    """A loop may keep thousands of small tensors, so those travel as one. Large ones are not copied here."""
+    text = bytearray(json.dumps(description, separators=(",", ":")).encode())
+    parts = {"description": torch.frombuffer(text, dtype=torch.uint8)}
+    if small := [byte_view(x).cpu() for x in pieces if 0 < x.nbytes <= LARGE]:
+        parts["small"] = torch.cat(small)
+    return parts | {str(index): x for index, x in enumerate(pieces) if x.nbytes > LARGE}
+
+
+def _split_pieces(sizes: Sequence[int], parts: Mapping[str, Tensor]) -> list[Tensor]:
+    joined = parts.get("small", torch.empty(0, dtype=torch.uint8, device="cpu"))
+    small = iter(joined.split([0, *(size for size in sizes if size <= LARGE)])[1:])
+    return [parts[str(index)] if size > LARGE else next(small) for index, size in enumerate(sizes)]

@@ -1,0 +1,190 @@
+"""Shows each call of PyTorch that a loop or a callback makes itself to :mod:`.kept`.
+
+A function mode sees them. It is taken away inside models, loaders and optimizers, so those run as fast as alone, take
+their usual fast paths, and are compiled as usual.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from threading import get_ident
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+
+from ..calls.call import find_target, name_of
+from ..calls.trees import list_tensors
+from ..intercept import points
+from ..intercept.patch import Function
+from ..shared.features import Feature
+from ..shared.torch_internals import (
+    has_parameters,
+    insert_function_mode,
+    is_transforming,
+    remove_function_mode,
+    without_subclasses,
+)
+from .kept import OUTPUTS, SAMPLES, KeptTensors
+from .mode import Mode
+
+_KEEPS_VALUES: Final = frozenset(("requires_grad_", "detach_", "share_memory_"))
+_UNSEEN: Final = (
+    *(points.CLIP_VALUE, points.UNSCALE, points.SCALER_STEP, points.SCALER_UPDATE, points.ZERO_GRAD),
+    points.LOADER_ITER,
+)
+
+
+class LoopCalls(TorchFunctionMode):
+    """The function mode, and the handlers that take it away. ``before_write`` gets what the loop is about to change.
+
+    Attributes:
+        reads_gradients: whether the loop has looked at a gradient between an update and the next backward pass.
+        on_copy: gets the arguments and the results of any other call, while it is set.
+    """
+
+    def __init__(self, mode: Mode, kept: KeptTensors, before_write: Callable[[list[Tensor]], None]) -> None:
+        super().__init__()
+        self._mode = mode
+        self._kept = kept
+        self._thread: int | None = None
+        self._is_away = True
+        self._is_after_update = False
+        self.reads_gradients = False
+        self._before_write = before_write
+        self.on_copy: Callable[[list[Tensor], list[Tensor]], None] | None = None
+
+    # When it is present
+
+    def enter(self) -> None:
+        """Follow a plain loop until its next update."""
+        if self._thread is None:
+            self._install()
+        self._is_after_update = True
+        if self._is_away and self._thread == get_ident():
+            self._is_away = False
+            insert_function_mode(self)
+
+    def leave(self) -> None:
+        self._is_away |= remove_function_mode(self)
+
+    def _install(self) -> None:
+        self._thread = get_ident()
+        os.register_at_fork(after_in_child=self.leave)
+        points.BEFORE_UPDATE.set(Feature.KEPT, self.leave)
+        points.MODULE_CALL.set(Feature.KEPT, self._call_module)
+        points.BACKWARD.set(Feature.KEPT, self._backward)
+        points.CLIP_NORM.set(Feature.KEPT, self._clip)
+        points.BATCH.set(Feature.KEPT, self._on_batch)
+        points.NEXT_BATCH.set(Feature.KEPT, self._draw_batch)
+        for point in _UNSEEN:
+            point.set(Feature.KEPT, self._call_unseen)
+
+    @contextmanager
+    def following_callback(self) -> Iterator[None]:
+        was_present = remove_function_mode(self)
+        insert_function_mode(self)
+        try:
+            yield
+        finally:
+            if not was_present:
+                remove_function_mode(self)
+
+    def _call_unseen(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
+        if torch.compiler.is_compiling() or not remove_function_mode(self):
+            return proceed(*args, **kwargs)
+        try:
+            return proceed(*args, **kwargs)
+        finally:
+            insert_function_mode(self)
+
+    # What the loop gets from the calls that it does not see
+
+    def _call_module(self, proceed: Function, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+        is_model = has_parameters(module)
+        if not (is_model or torch.is_grad_enabled()):  # A metric is a part of the loop.
+            return proceed(module, *args, **kwargs)
+        result = self._call_unseen(proceed, module, *args, **kwargs)
+        if is_model:  # (after a finished training, a replay has the true outputs, as it has true batches)
+            self._call_unseen(self._on_results, "output", result, SAMPLES if self._mode.is_exact else OUTPUTS)
+        elif self._is_following:
+            self._call_unseen(self._on_call, "module", args, kwargs, list_tensors(result))
+        return result
+
+    def _backward(self, proceed: Function, /, *args: Any, **kwargs: Any) -> None:
+        self._is_after_update = False
+        self._call_unseen(proceed, *args, **kwargs)
+
+    def _clip(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
+        norm = self._call_unseen(proceed, *args, **kwargs)
+        self._call_unseen(self._on_results, "norm", norm, OUTPUTS)
+        return norm
+
+    def _on_batch(self, _: object, batch: Any) -> None:
+        if self._mode.thread == get_ident():
+            with without_subclasses():
+                self._kept.on_results("batch", list_tensors(batch), SAMPLES)
+
+    def _draw_batch(self, proceed: Function, iterator: Any) -> Any:
+        """A loader that Stretto follows hides this call, and announces its batches instead."""
+        batch = self._call_unseen(proceed, iterator)
+        self._call_unseen(self._on_results, "batch", batch, SAMPLES)
+        return batch
+
+    def _on_results(self, name: str, tree: Any, origin: int) -> None:
+        if self._is_following:
+            with without_subclasses():
+                self._kept.on_results(name, list_tensors(tree), origin)
+
+    # The loop's own calls
+
+    @property
+    def _is_following(self) -> bool:
+        return self._mode.is_in_script and not is_transforming()
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if torch.compiler.is_compiling() or not self._mode.is_in_script:
+            return func(*args, **kwargs)
+        name = name_of(func)
+        targets = _list_targets(func, name, args, kwargs)
+        if targets and not is_transforming():
+            return self._write(func, name, args, kwargs, targets)
+        result = func(*args, **kwargs)
+        if (results := _list_results(name, result)) and not is_transforming():
+            self.reads_gradients |= name == "grad" and self._is_after_update and func is not torch.autograd.grad
+            self._on_call(name, args, kwargs, results)
+        return result
+
+    def _write(self, func: Any, name: str, args: Any, kwargs: Any, targets: list[Tensor]) -> Any:
+        self._before_write(targets)
+        result = func(*args, **kwargs)
+        with without_subclasses():
+            self._kept.on_write(name, args, list_tensors((args, kwargs)), targets)
+        return result
+
+    def _on_call(self, name: str, args: Any, kwargs: Any, results: list[Tensor]) -> None:
+        inputs = list_tensors(args[0] if name == "__deepcopy__" else (args, kwargs))  # (its memo has the result)
+        with without_subclasses():
+            self._kept.on_call(name, args, inputs, results)
+            if self.on_copy is not None:
+                self.on_copy(inputs, results)
+
+
+def _list_targets(func: Any, name: str, args: Any, kwargs: Any) -> list[Tensor]:
+    """Return the tensors whose values a call changes. The functions of ``nn.init`` name theirs."""
+    if name == "__set__":
+        return list_tensors(args[0]) if func.__self__.__name__ == "data" else []
+    if name in _KEEPS_VALUES:
+        return []
+    target = find_target(name, args or (kwargs.get("tensor"),), kwargs)
+    return [] if target is None else list_tensors(target)
+
+
+def _list_results(name: str, result: Any) -> list[Tensor]:
+    if type(result) is Tensor:
+        return [result]
+    return [] if name == "tolist" else list_tensors(result)

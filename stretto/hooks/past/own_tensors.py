@@ -1,0 +1,139 @@
+"""Keeps the tensors of a loop right through a restart: follows them, saves them, and ends the replay with them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ..calls.trees import list_tensors
+from ..resuming.variables import Variables
+from ..script.gradients.tiled import parameters_of
+from ..script.history.verdict import LOST_TENSOR
+from ..script.model.modules import Modules
+from ..script.rank import Rank
+from ..shared.parts import local_part
+from ..shared.torch_internals import without_subclasses
+from ..shared.unrecorded import unrecorded
+from ..step.controller import StepController
+from .former_saves import FormerNames
+from .kept import OUTPUTS, WEIGHTS, KeptTensors, identify_storages
+from .kept_values import KeptValues
+from .loop_state import LoopState, Received
+from .mode import Mode
+from .operations import LoopCalls
+
+
+class OwnTensors:
+    """The tensors and the state of one rank's loop.
+
+    Attributes:
+        awaited: the state that has come, until the script is at its place.
+    """
+
+    def __init__(
+        self, mode: Mode, rank: Rank, controller: StepController, modules: Modules, variables: Variables
+    ) -> None:
+        self._mode = mode
+        self._rank = rank
+        self._controller = controller
+        self._modules = modules
+        self._variables = variables
+        self.kept = KeptTensors(self._list_model, lambda: mode.replays or not controller.orders.may_save)
+        self.operations = LoopCalls(mode, self.kept, self._before_write)
+        variables.is_of_model = self.kept.is_of_model
+        variables.is_written = self.kept.is_written
+        self.former = FormerNames()
+        self._values = KeptValues(self.kept, self._list_model, controller.training)
+        self._state = LoopState(rank, variables, self._values)
+        self.awaited: Received | None = None
+        self._has_adopted = False
+        self._weights: list[tuple[Tensor, Tensor]] = []
+        """The run's weights, once a replay has edited them."""
+
+    @property
+    def lacks_room(self) -> bool:
+        return self._values.lacks_room
+
+    @unrecorded
+    def _list_model(self) -> set[int]:
+        with without_subclasses():
+            return identify_storages(self._list_model_tensors())
+
+    def _list_model_tensors(self) -> Iterator[Tensor]:
+        for one in self._modules:
+            yield from (*one.parameters.values(), *one.buffers.values())
+        for optimizer in self._rank.optimizers:
+            yield from list_tensors(list(getattr(optimizer, "state", {}).values()))
+        for p in parameters_of(self._rank.optimizers):
+            yield from (p,) if p.grad is None else (p, p.grad)
+
+    def begin_interval(self, position: int) -> None:
+        self.kept.begin_interval(position)
+        self.former.begin_interval(position)
+
+    @unrecorded
+    def _before_write(self, targets: list[Tensor]) -> None:
+        """The run's weights have the edits of the finished steps already, such as a clamp, or a swap for an average."""
+        is_ahead = self._controller.orders.latest.is_active and (self._mode.replays or self.awaited is not None)
+        if not is_ahead or self._weights:
+            return
+        with without_subclasses():
+            trained = list(self._rank.trained_tensors.values())
+            if not identify_storages(targets).isdisjoint(identify_storages(trained)):
+                self._weights = [(p, local_part(p).to("cpu", copy=True)) for p in trained]
+
+    # The save
+
+    def pack(self, reads: Any) -> dict[str, Tensor]:
+        if not self._controller.division.is_in_lockstep:
+            return {}
+        self.kept.forget_model()
+        return self._state.pack(reads, has_gradients=self.operations.reads_gradients)
+
+    @unrecorded
+    def end_training(self) -> None:
+        """The variables of a framework's callbacks are saved with the end of their training."""
+        with without_subclasses():
+            self.kept.forget(self._variables.list_tensors())
+
+    def list_copies(self) -> dict[str, Tensor]:
+        """Return the loop's copies and averages of its weights, by name."""
+        with without_subclasses():
+            return self._values.list_from_weights() | self.former.list_copies()
+
+    def trust(self, restored: list[Tensor]) -> None:
+        with without_subclasses():
+            self._values.trust(restored)
+
+    # The restart
+
+    def follow_former_save(self, outputs: dict[str, Tensor]) -> None:
+        self.former.outputs = outputs
+        self.operations.on_copy = self.former.on_call
+
+    def foresee(self, received: Mapping[str, Tensor]) -> None:
+        self.awaited = self._state.unpack(received)
+
+    def adopt(self, fill: Callable[[Mapping[str, Tensor]], list[Tensor]]) -> None:
+        """``fill`` gives the copies of an earlier release their values."""
+        self.trust(fill(self.former.list_copies()))
+        if self.awaited is not None:
+            self._has_adopted = True
+            self._state.adopt(self.awaited)
+
+    @unrecorded
+    def end_replay(self) -> None:
+        """Without a state, the outputs of the last steps are nearly right, since those were computed."""
+        with torch.no_grad():
+            for p, values in self._weights:
+                local_part(p).copy_(values)
+        self._modules.survey_buffers()
+        if not self._values.end_replay(WEIGHTS | OUTPUTS if self._has_adopted else WEIGHTS):
+            self._rank.verdict.fail(LOST_TENSOR)
+        self._weights = []
+        self._has_adopted = False
+        self.awaited = None
+        self.operations.on_copy = None
