@@ -75,7 +75,7 @@ Usage: stretto join [OPTIONS] [INVITATION] -- COMMAND...
 Run an unchanged PyTorch script so that it survives failures, on this machine or
 on several. The same line continues an interrupted run.
 
-  stretto join --backup s3://bucket/runs --output out -- python train.py
+  stretto join --backup s3://bucket/runs -- python train.py
   stretto join --hosts a,b,c --copy --output out -- python train.py
 
 Options:
@@ -394,7 +394,6 @@ def _make_launch(command: tuple[str, ...], given: dict[str, Any]) -> Launch:
         raise UsageError(f"--lr-factor {factor:g}: give a number above 0; 1 keeps the script's learning rates")
     if (limit := given["backup_limit"]) is not None and not 0 < limit < math.inf:
         raise UsageError(f"--backup-limit {limit:g}: give a number above 0, or use --backup off")
-    output = given["output"] or ""
     data = check_choice(given["data"] or "auto")
     divide = _choose_divide(given, strategy)
     if given["fastest"] and (divide != "auto" or strategy is not None or given["share"]):
@@ -420,13 +419,20 @@ def _make_launch(command: tuple[str, ...], given: dict[str, Any]) -> Launch:
         options=options,
         restarts=given["restarts"],
         exchange_gpu=given["exchange_gpu"],
-        output=output,
+        output=_choose_output(given),
         backup="" if given["backup"] is None else check_url(given["backup"]),
         backup_limit=limit or BACKUP_LIMIT,
         task=os.environ.get("SLURM_ARRAY_TASK_ID", ""),
         variables=describe_variables(os.environ, options.seed),
         accepts_changes=given["resume"],
     )
+
+
+def _choose_output(given: dict[str, Any]) -> str:
+    """What a script writes to the working folder of this machine needs no copy, and a backup has it anyway."""
+    output: str = given["output"] or ""
+    stays_here = given["local"] or (given["machines"] == 1 and not given["invitation"])
+    return "" if stays_here and os.path.realpath(output) == os.getcwd() else output
 
 
 def _choose_divide(given: dict[str, Any], strategy: str | None) -> str:

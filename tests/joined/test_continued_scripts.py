@@ -251,7 +251,7 @@ TOKEN = "hf_" + "x3" * 17
 
 
 def test_what_the_script_writes_beside_itself_outlives_its_disk(jobs):
-    training = jobs(source=EARLY_BEST % ("", 55), has_output=False)
+    training = jobs(0, "--output=.", source=EARLY_BEST % ("", 55), has_output=False)
     training.finish(Stop(0.4, takes_disk=True), Stop(0.2, takes_disk=True), Stop(0.8, "power cut", takes_disk=True))
     assert is_as_alone(training) and "begins again" not in training.said
 

@@ -102,6 +102,25 @@ def test_a_lost_file_stays_marked_through_a_rename_and_a_restart_until_it_is_wri
     assert not script.files.list_wrong()
 
 
+def test_a_lost_file_is_mended_from_a_later_one_with_the_same_bytes(script):
+    script.write("first-arguments", b"with a secret")
+    save = script.files.describe_save()
+    os.remove("first-arguments")
+    assert script.restart(save) and script.restart(script.files.describe_save())
+    script.write("later-arguments", b"with a secret")
+    assert not script.files.list_wrong() and Path("first-arguments").read_bytes() == b"with a secret"
+
+
+def test_a_large_file_that_the_setup_has_opened_is_a_result_once_it_grows(script):
+    script.watch.step = 0
+    script.watch.before_write("outputs.bin")
+    with open("outputs.bin", "wb", buffering=0) as file:
+        for is_result in (False, True):
+            file.write(bytes(LARGE))
+            script.watch.flush()
+            assert bool(script.files.describe()) == is_result
+
+
 def test_old_checkpoints_that_the_user_has_deleted_are_not_missed(script):
     for epoch in range(3):
         script.write(f"epoch-{epoch}.pt", b"%d" % epoch)

@@ -51,6 +51,8 @@ class RunFiles:
         self._counts = counts
         self._stores: dict[Path, Path] = {}
         self._later = journal.folder / "later"
+        self._missing: dict[Path, SavedFile] = {}
+        """What small marked files should be."""
         self._digests: dict[Path, tuple[tuple[int, int], str]] = {}
 
     def describe(self) -> dict[str, Any]:
@@ -64,6 +66,8 @@ class RunFiles:
         return found
 
     def _describe(self, path: Path, one: Written, is_open: bool) -> SavedFile:
+        if path in self._missing and is_wrong(path):
+            return self._missing[path]
         status = path.lstat()
         stamp = status.st_size, status.st_mtime_ns
         if path not in self._digests or self._digests[path][0] != stamp:
@@ -304,7 +308,13 @@ class RunFiles:
         return Restored(names.moved, unfit)
 
     def list_wrong(self) -> list[Path]:
+        """Return the marked files, after mending those whose bytes the script has since written to another path."""
         self._journal.refresh()
+        finder = VersionFinder(self._journal, lambda: self._journal.written)
+        for path, saved in self._missing.items():
+            if is_wrong(path) and (source := finder.find(path, saved, path)) is not None:
+                _copy(source, path, saved.size)
+                os.utime(path)
         return list(filter(is_wrong, self._journal.written))
 
     def give_up_hidden(self) -> None:
@@ -356,6 +366,8 @@ class RunFiles:
                 _copy(own, target)
             if saved.is_of_training:  # (otherwise the setup has just written it again)
                 mark_wrong(target)
+            if 0 < saved.size <= MAX_SETTINGS_BYTES and not saved.is_open:
+                self._missing[target] = saved
 
     def _restore_ends(self, lines: Mapping[str, int], names: _Names) -> None:
         journal = self._journal

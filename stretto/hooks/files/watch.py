@@ -24,7 +24,7 @@ from ..shared.saved_files import MAX_SETTINGS_BYTES, checksum_of_source
 from .config import CACHES, SYSTEM_FOLDERS
 from .journal import Journal, Written
 from .saved_versions import keep_for_saves
-from .undo_log import ARCHIVE, copy_file, detach, link_or_copy, resolve, walk_files
+from .undo_log import ARCHIVE, copy_file, detach, link_or_copy, list_open_files, resolve, walk_files
 
 _MAX_READS: Final = 500
 """A script that reads more small files before its first step reads samples."""
@@ -58,6 +58,7 @@ class FileWatch:
         self._reads = 0
         self._open_files = WeakKeyDictionary[Any, Path]()
         self._busy_threads: set[int] = set()
+        self._open_sizes: dict[Path, int] = {}
         self._updated_at: dict[Path, int] = {}
         self._writers = WeakSet[Any]()
 
@@ -318,6 +319,17 @@ class FileWatch:
                 file.flush()
                 if file in self._open_files and _is_log(file):
                     self._note(self._open_files[file], is_stream=True, is_of_training=True)
+        self._note_growth()
+
+    def _note_growth(self) -> None:
+        """The training may write to a file that the setup has opened."""
+        with self.paused():
+            self.journal.refresh()
+        for path in list_open_files("self") & self.journal.written.keys():
+            with suppress(OSError):
+                size = path.stat().st_size
+                if self._open_sizes.setdefault(path, size) != size and not self.journal.written[path].is_of_training:
+                    self._note(path, None, is_of_training=True)
 
     def go_to_ends(self) -> None:
         """Call it when the open logs have got other contents."""

@@ -16,7 +16,7 @@ from ..files.processes import CommandProcess
 from ..intercept import points
 from ..intercept.entropy import ENTROPY
 from ..intercept.patch import Function
-from ..script.history.verdict import LACKING_FILE, LOST_STATE
+from ..script.history.verdict import LOST_STATE
 from ..script.model.modules import Modules
 from ..script.rank import Rank
 from ..shared import attachments
@@ -57,7 +57,7 @@ class Resumption:
         self._process = process
         self.variables = variables
         self._loaders = LoaderStates(data, process.watch, lambda: self.is_alone, self._on_other_batch)
-        self._files = SavedFiles(process, self._is_inventing, self._on_wrong_file)
+        self._files = SavedFiles(process, self._is_inventing, rank.verdict.fail)
         self._trainings = FinishedTrainings(rank, modules, process, self._describe_end, self._list_copies)
         self._saved: dict[str, Any] | None = None
         self._ending: dict[str, Any] | None = None
@@ -281,12 +281,6 @@ class Resumption:
 
     def _on_other_batch(self) -> None:
         self._rank.verdict.fail(_OTHER_BATCH)
-
-    def _on_wrong_file(self, name: str) -> None:
-        if self.is_replaying:
-            self.is_exact = False
-        else:
-            self._rank.verdict.fail(LACKING_FILE.format(name or "a file"))
 
     def warn_of_slow_replay(self, work: str, advice: str) -> None:
         if self._rank.number == 0 and self._controller.training.is_alone:

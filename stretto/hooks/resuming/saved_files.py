@@ -29,12 +29,14 @@ class SavedFiles:
 
     Args:
         is_inventing: tells whether the script would save the weights of another step.
+        fail: gets the reason why the script cannot go on with its files.
     """
 
-    def __init__(self, process: CommandProcess, is_inventing: Callable[[], bool], _: object = None) -> None:
+    def __init__(self, process: CommandProcess, is_inventing: Callable[[], bool], fail: Callable[[str], None]) -> None:
         self._process = process
         self._watch = process.watch
         self._is_inventing = is_inventing
+        self._fail = fail
         self._placeholders: dict[str, Path] = {}
         self._has_wrong_files = False
         self._pid = os.getpid()
@@ -121,7 +123,7 @@ class SavedFiles:
         if is_first_rank and self._watch.journal.is_rewound:
             self._restore()
         elif is_first_rank and self._awaits_files:
-            self._process.train_again("another job has put back the files of this run during its replay")
+            self._fail("another job has put back the files of this run during its replay")
         self._awaits_files = False
         wait_for_ranks()
         self._watch.go_to_ends()
@@ -132,7 +134,7 @@ class SavedFiles:
         with self._watch.paused():
             moved, unfit = self._process.files.restore(self._process.attachments.read(attachments.FILES) or _NO_FILES)
         if unfit:
-            self._process.train_again(f"the script has {_name(unfit)} open, which cannot be restored")
+            self._fail(f"the script has {_name(unfit)} open, which cannot be restored")
         for former, path in moved.items():
             if self._watch.journal.is_in_project(path) and "tfevents" not in path.name:
                 logger.info(f"{os.path.relpath(former)!r} is now {os.path.relpath(path)!r}, as the script has named it")
@@ -169,13 +171,13 @@ class SavedFiles:
     def _before_read(self, name: object) -> None:
         is_watched = self._has_wrong_files and not self._watch.is_paused
         if is_watched and isinstance(name, (str, bytes, os.PathLike)) and is_wrong(path := Path(os.fsdecode(name))):
-            self._process.train_again(f"the script uses {_name([path])}, which cannot be restored")
+            self._fail(f"the script uses {_name([path])}, which cannot be restored")
 
     def _on_exit(self) -> None:
         """A script that has failed starts again from its save."""
         is_over = self._has_wrong_files and os.getpid() == self._pid and not self._process.has_failed
         if is_over and (wrong := self._list_wrong()):
-            self._process.train_again(f"{_name(wrong)} cannot be restored, and the script has not written that again")
+            self._fail(f"{_name(wrong)} cannot be restored, and the script has not written that again")
 
 
 def _name(paths: Collection[Path]) -> str:

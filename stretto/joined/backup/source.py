@@ -120,6 +120,7 @@ class BackupSource:
         self._gaps: list[str] = []
         self._lacking: set[bytes] = set()
         self._has_ended = False
+        self._cost_of_gaps = ""
         self._outgoing = Outgoing(place)
         self._stored = {entry.digest for entry in (*previous.output, previous.state)} if previous else set()
         self._offsets: dict[str, tuple[Look, int]] = {}
@@ -276,6 +277,7 @@ class BackupSource:
 
     def _take_files_of_save(self, files: Mapping[str, SavedFile], header: Header, budget: float) -> list[FolderEntry]:
         """Return what the command had written at the save, wherever that is, and the rest of the output folder."""
+        self._cost_of_gaps = ". Without a file that the script has written, its training may have to begin again"
         journal = Journal(locate_files(self._launch, header.config.options.seed, header.machine or 0))
         versions = self._held.enter_context(look_at_saved(journal, files)).values()
         of_save = {(name := _name_in_backup(look.name)): dataclasses.replace(look, name=name) for look in versions}
@@ -338,7 +340,7 @@ class BackupSource:
                 looks[index] = self._copy_aside(looks[index])
         entries = [self._describe(folder, look) for look in looks]
         if skipped := {os.path.basename(entry.path): entry.reason for entry in entries if entry.reason}:
-            self._gaps.append(f"it lacks {name_some(skipped)}")
+            self._gaps.append(f"it lacks {name_some(skipped)}{self._cost_of_gaps}")
         return [entry for entry in entries if not entry.reason]
 
     def _copy_aside(self, look: Look) -> Look:

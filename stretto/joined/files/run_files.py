@@ -51,7 +51,7 @@ def find_fetched(config: ResumeConfig) -> Path:
 def list_regular(described: Mapping[str, Any]) -> dict[str, SavedFile]:
     """Return the files of a description that have a content, by their names."""
     files = ((name, SavedFile(**fields)) for name, fields in described.items())
-    return {name: one for name, one in files if not (one.is_folder or one.link or one.size < 0)}
+    return {name: one for name, one in files if not (one.is_folder or one.link or one.is_open or one.size < 0)}
 
 
 def look_as_dropped(name: str) -> Look:
