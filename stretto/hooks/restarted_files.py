@@ -110,7 +110,7 @@ class CatchUpFiles:
             self._log.mark_caught_up(has_caught_up)
 
     def _note_creation(self, path: Path) -> None:
-        if self.is_behind:
+        if self.lacks_weights:
             self._created.add(path)
 
     def _distrust_files(self) -> None:

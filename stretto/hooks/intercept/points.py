@@ -130,6 +130,7 @@ ZERO_GRAD = Point(
 
 NEW_MODULE = Event("torch.nn:Module.__init__", order=[Feature.MODULES, Feature.DATA])
 COPIED_MODULE = Event("torch.nn:Module.__setstate__", order=[Feature.MODULES, Feature.DATA])
+COMPILE = Point("torch:compile", order=[Feature.KEPT])  # A compiled function is called as a model is.
 EVAL = Point("torch.nn:Module.eval", order=[Feature.ONE_MODEL], is_eager_only=True)
 STATE_DICT = Point(
     "torch.nn:Module.state_dict", order=[Feature.FRAMEWORKS, Feature.ONE_MODEL, Feature.REPLAY], is_eager_only=True

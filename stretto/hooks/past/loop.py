@@ -115,6 +115,7 @@ class LoopPast(Past):
         points.EPOCH_END.set(Feature.REPLAY, self._on_epoch_end)
         points.TRAINING_END.set(Feature.REPLAY, self._own.end_training)
         self._batches.install()
+        self._own.operations.install()
         StandIn.on_function = never_compiled(self._skipping.on_function)
         self._rank.own_state.tensors.list_state = self._pack_state
         if self._rank.leader.is_restarted:

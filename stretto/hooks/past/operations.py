@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from inspect import isfunction
 from threading import get_ident
 from typing import Any, Final
 
@@ -19,7 +20,7 @@ from torch.overrides import TorchFunctionMode
 from ..calls.call import find_target, name_of
 from ..calls.trees import list_tensors
 from ..intercept import points
-from ..intercept.patch import Function
+from ..intercept.patch import Function, assigned, wrap
 from ..shared.features import Feature
 from ..shared.torch_internals import (
     has_parameters,
@@ -51,27 +52,30 @@ class LoopCalls(TorchFunctionMode):
         self._mode = mode
         self._kept = kept
         self._thread: int | None = None
-        self._is_away = True
+        self._is_in_backward = False
         self._is_after_update = False
         self.reads_gradients = False
         self._before_write = before_write
         self.on_copy: Callable[[list[Tensor], list[Tensor]], None] | None = None
+
+    def install(self) -> None:
+        """The other handlers wait until there is a loop to follow."""
+        points.COMPILE.set(Feature.KEPT, self._compile)
 
     # When it is present
 
     def enter(self) -> None:
         """Follow a plain loop until its next update."""
         if self._thread is None:
-            self._install()
+            self._begin()
         self._is_after_update = True
-        if self._is_away and self._thread == get_ident():
-            self._is_away = False
+        if self._thread == get_ident() and not self._is_in_backward:  # (it comes back when that returns)
             insert_function_mode(self)
 
     def leave(self) -> None:
-        self._is_away |= remove_function_mode(self)
+        remove_function_mode(self)
 
-    def _install(self) -> None:
+    def _begin(self) -> None:
         self._thread = get_ident()
         os.register_at_fork(after_in_child=self.leave)
         points.BEFORE_UPDATE.set(Feature.KEPT, self.leave)
@@ -114,9 +118,22 @@ class LoopCalls(TorchFunctionMode):
             self._call_unseen(self._on_call, "module", args, kwargs, list_tensors(result))
         return result
 
+    def _compile(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
+        compiled = proceed(*args, **kwargs)
+        return wrap(compiled, self._call_compiled) if args and isfunction(compiled) else compiled
+
+    def _call_compiled(self, compiled: Function, /, *args: Any, **kwargs: Any) -> Any:
+        """Under the mode, it would be compiled again. Skipped steps run it eagerly, which shows what it changes."""
+        if torch.compiler.is_compiling() or self._thread is None:
+            return compiled(*args, **kwargs)
+        result = compiled(*args, **kwargs) if self._mode.skips else self._call_unseen(compiled, *args, **kwargs)
+        self._call_unseen(self._on_results, "compiled", result, OUTPUTS)
+        return result
+
     def _backward(self, proceed: Function, /, *args: Any, **kwargs: Any) -> None:
         self._is_after_update = False
-        self._call_unseen(proceed, *args, **kwargs)
+        with assigned(self, "_is_in_backward", True):
+            self._call_unseen(proceed, *args, **kwargs)
 
     def _clip(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
         norm = self._call_unseen(proceed, *args, **kwargs)

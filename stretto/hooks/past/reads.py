@@ -15,7 +15,7 @@ from ..intercept.tensors import intercept_method
 from ..script.history.verdict import TOO_LARGE, Verdict
 from ..shared.torch_internals import innermost_dispatch_mode, is_transforming, without_modes, without_subclasses
 from ..shared.unrecorded import unrecorded
-from .kept import OUTPUTS, RECORDED, WEIGHTS, KeptTensors
+from .kept import OTHER, OUTPUTS, RECORDED, WEIGHTS, KeptTensors
 from .mode import Mode
 from .record import LOSSES, Recorder, to_tensor
 from .replay import WITH_GRADIENT, Replay
@@ -76,7 +76,7 @@ class Reads:
         """Return a tensor with the recorded value. If it can, that is ``x``, to which NumPy may go on to write."""
         with without_subclasses():
             origin = self._kept.find_origin(x)
-        if origin == RECORDED and self._mode.is_alone and not is_stand_in(x):
+        if self._is_known(x, origin, self._replay.peek(kind)):
             self._replay.skip(kind)
             return x
         if (value := self._replay.take(kind)) is None:
@@ -93,6 +93,15 @@ class Reads:
                 settle(x, recorded)
         is_equal = type(x) is Tensor and x.ndim and x.is_cpu and x.equal(recorded)
         return x if is_equal else recorded
+
+    def _is_known(self, x: Tensor, origin: int, next_value: Any) -> bool:
+        """Return whether this is a number that follows from recorded ones, such as a running loss.
+
+        A loop may read those by its clock. One that also follows from other tensors must not contradict the record.
+        """
+        if not self._mode.is_alone or is_stand_in(x) or origin not in (RECORDED, RECORDED | OTHER) or x.ndim:
+            return False
+        return origin == RECORDED or next_value in (None, x.item())
 
     def _fill_batch(self, recorded: Tensor, x: Tensor) -> Tensor:
         """Repeat the rows of a recorded slice for a script that has since failed on slices, and gets whole batches."""

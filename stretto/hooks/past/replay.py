@@ -76,6 +76,9 @@ class Replay:
             self._verdict.fail(TOO_LARGE if IS_INCOMPLETE in self._values else OTHER_READS)
         return None
 
+    def peek(self, kind: str) -> Any:
+        return next(iter(self._values.get(kind, ())), None)
+
     def skip(self, kind: str) -> None:
         """The script reads a number that it knows, as for a line that it prints by its clock."""
         if values := self._values.get(kind):

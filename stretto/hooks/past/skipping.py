@@ -28,10 +28,8 @@ from .replay import Replay
 from .stand_ins import SMALL, connect, imitate, keep_small, mark, unmark
 
 _UNRECORDED_READS: Final = {"equal", "allclose", "is_nonzero", "item", "tolist", "numpy", "__index__", "__dlpack__"}
-_READS: Final = {
-    *_UNRECORDED_READS,
-    *(f"__{name}__" for name in ("array", "float", "int", "bool", "format", "repr", "reduce_ex", "contains")),
-}
+_VALUES: Final = {*_UNRECORDED_READS, *(f"__{name}__" for name in ("array", "float", "int", "bool", "contains"))}
+_READS: Final = {*_VALUES, "__format__", "__repr__", "__reduce_ex__"}
 _FOR_GRADIENTS: Final = ("requires_grad_", "retain_grad", "register_hook", "__set__")
 _ALWAYS_MADE: Final = (
     "requires_grad_",
@@ -104,6 +102,8 @@ class Skipping:
         has_wrong_shape = any(_HAS_WRONG_SHAPE in vars(x) for x in stand_ins)
         if self._mode.is_in_loop and (name in _UNRECORDED_READS or (has_wrong_shape and asks_for_shape(name))):
             self._verdict.fail(UNSEEN_READ.format(f"Tensor.{name}"))
+        if name in _VALUES and self._mode.thread not in (None, get_ident()):
+            self._verdict.fail(UNSEEN_READ.format("another thread"))
         try:
             if not uses_values:
                 return function(*args, **kwargs)

@@ -219,10 +219,12 @@ def innermost_dispatch_mode() -> object:
 def insert_function_mode(mode: object) -> None:
     """Enter a ``TorchFunctionMode`` beneath those of the script, so that it can leave them as usual.
 
-    Since PyTorch 2.5, the mode of a default device must stay at the bottom.
+    Since PyTorch 2.5, the mode of ``set_default_device()`` must stay at the bottom.
     """
-    modes = [torch._C._pop_torch_function_stack() for _ in range(torch._C._len_torch_function_stack())]
-    has_device = modes and type(modes[-1]).__name__ == "DeviceContext" and torch.__version__ >= "2.5"
+    popped = (torch._C._pop_torch_function_stack() for _ in range(torch._C._len_torch_function_stack()))
+    modes = [other for other in popped if other is not mode]
+    default_device = getattr(torch._GLOBAL_DEVICE_CONTEXT, "device_context", None)
+    has_device = modes and modes[-1] is default_device and torch.__version__ >= "2.5"
     modes.insert(len(modes) - bool(has_device), mode)
     for one in reversed(modes):
         torch._C._push_on_torch_function_stack(one)
