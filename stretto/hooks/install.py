@@ -25,6 +25,8 @@ from .encoding import decode, encode
 from .files.guard import guard_for
 from .files.processes import CommandProcess, process_for
 from .frameworks.foreign_optimizers import is_foreign
+from .identity.check import FirstStepsCheck
+from .identity.reads import reads_for
 from .intercept import bystanders, points
 from .intercept.dispatch import set_unused
 from .intercept.store_port import replace_store_ports
@@ -35,7 +37,6 @@ from .messages.leader import Briefing
 from .past.last_checkpoint import LastCheckpoint
 from .past.loop import LoopPast
 from .restarted_files import guard_files
-from .resuming.first_steps import FirstStepsCheck
 from .resuming.resumption import Resumption
 from .resuming.variable_watch import VariableWatch
 from .resuming.variables import Variables
@@ -96,8 +97,11 @@ def install() -> None:
     variables = Variables(modules)
     resumption = None if process is None else Resumption(rank, data, modules, process, variables)
     _install_features(rank, data, modules, settings, variables, resumption)
-    if process is not None and resumption is not None:
-        FirstStepsCheck(rank, data.controller, process, lambda: resumption.is_exact).install()
+    if settings.first_steps is not None:
+        number = 0 if process is None else process.number
+        if process is not None:
+            process.describe_used = reads_for(settings.first_steps).describe_used
+        FirstStepsCheck(rank, data, settings, number, lambda: resumption is not None and resumption.is_exact).install()
     points.PLATEAU_STEP.set(Feature.SCHEDULES, PlateauMetrics(data.controller, rank.leader).step)
     if settings.undo_log is not None:
         guard_files(guard_for(settings.undo_log), data, lambda: rank.past)

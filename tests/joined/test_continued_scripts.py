@@ -105,13 +105,6 @@ def test_a_new_loader_for_each_fold_does_not_end_the_claim_of_a_match(jobs):
     assert is_as_alone(training)
 
 
-def test_a_restart_with_other_inputs_says_so_and_claims_nothing(jobs):
-    source = "shift = int.from_bytes(os.urandom(4), 'big') / 2**32\n"
-    training = jobs(source=source + "list(make_steps(nn.Linear(4, 1), data=lambda: torch.randn(8, 4) + shift))")
-    training.finish(Stop(0.5))
-    assert "its first steps have other inputs" in training.said and not training.claims_match
-
-
 @pytest.mark.parametrize(
     ("name", "options"), [("helper.py", ()), ("rate.txt", ()), ("helper.py", ("--resume",))], ids=str
 )

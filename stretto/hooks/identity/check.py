@@ -32,7 +32,7 @@ from .chance import ALL_FIELDS, find_random_fields
 from .comparison import Finding, Record, Weight, compare, find_difference, has_same_data, weaken
 from .measures import StepMeasures, describe_platform, measure_weights
 from .optimizers import are_equal, count_loaded_steps, describe_settings, list_rates
-from .reads import reads_for
+from .reads import is_edit, reads_for
 
 _START: Final = "start"
 _MAX_OPTIMIZERS: Final = 128
@@ -188,16 +188,20 @@ class FirstStepsCheck:
         self._second_step.close()
         now = self._start | self._describe_results()
         self._measures.pop()
-        if self._rank.number:
+        own = self._records.find(_START)
+        self._rank.verdict.is_excused = own is not None and own.get("is_excused", False)
+        if self._rank.number:  # (the first rank finds out whether anything has changed)
+            self._rank.verdict.is_excused |= self._config.accepts_changes
             return
         self._reads.collect()
         now["datasets"] = [encode(probe).decode() for probe in self._data.comparisons.probes.values()]
         now |= {"variables": self._reads.describe_variables(), "files": self._reads.describe_files()}
-        own = self._records.find(_START)
+        self._start = now
         self._first_reads = own or now
         if first := own or self._records.find_of_other_machine():
             self._judge(self._compare_starts(first, now), first, needs_same_data=own is not None)
-        self._keep(_START, now)
+        if own is None and not self._is_accepted:
+            self._records.add(_START, now)
 
     def _compare_starts(self, first: Record, now: Record) -> list[Finding]:
         """Unless it trains alone, a script finds the files of its run. It may have loaded weights from a new one."""
@@ -256,17 +260,24 @@ class FirstStepsCheck:
         difference = find_difference(findings, has_changed_reads=bool(changed))
         if not difference and changed and needs_same_data and not has_same_data(findings):
             difference = _UNPROVEN
-        if not difference:
-            return
-        mismatch = Mismatch(place + difference, changed)
+        if difference:
+            self._on_mismatch(Mismatch(place + difference, changed))
+        elif self._config.accepts_changes and any(map(is_edit, changed)):
+            self._accept()
+
+    def _on_mismatch(self, mismatch: Mismatch) -> None:
         if not self._config.accepts_changes:
             self._records.end_script(mismatch)
-        self._is_accepted = True
+        self._accept()
         self._controller.training.note_deviation(because(Cause.OTHER_TRAINING, mismatch.difference))
         logger.warning(f"--resume continues the saved run, although the script differs from it: {mismatch}")
 
+    def _accept(self) -> None:
+        """The run is the changed training from now on, also for later jobs. Its past is that of another script."""
+        self._is_accepted = self._rank.verdict.is_excused = True
+        self._records.add(_START, self._start | {"is_excused": True})
+
     def _keep(self, name: str, record: Record) -> None:
-        """A run that has accepted a change is that training from now on."""
         if self._is_accepted or self._records.find(name) is None:
             self._records.add(name, record)
 

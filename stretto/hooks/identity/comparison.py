@@ -10,6 +10,8 @@ A record is JSON with any of these entries:
     layout      how the machines and the ranks have divided the first step; empty if that cannot be repeated
     loaded      the steps of a checkpoint that the script has loaded
     platform, is_rough, seeds_itself    what makes the results of two starts differ
+    variables, files      the digests of the environment, and of the files that the script has read
+    is_excused            whether the user has continued the run with a changed script
 """
 
 from __future__ import annotations

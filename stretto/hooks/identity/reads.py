@@ -117,6 +117,11 @@ class Reads:
         return (*sorted(ascii(x) for x in find_changed(files, now) if x in files and x in now), *sorted(changed))
 
 
+def is_edit(changed: str) -> bool:
+    """Return whether this name from :meth:`Reads.find_changed` is a file or the arguments, and not a variable."""
+    return changed == _ARGUMENTS or changed.endswith(("'", '"'))
+
+
 def _may_be_input(path: str) -> bool:
     """The hidden files of a home folder are settings and credentials of the machine."""
     in_home = path.removeprefix(os.path.expanduser("~"))

@@ -107,6 +107,7 @@ STEP_END = Event(
         Feature.RECORDING,
         Feature.FILE_GUARD,
         Feature.FRAMEWORKS,
+        Feature.FIRST_STEPS,
         Feature.DIVISION,
     ]
 )
@@ -151,9 +152,11 @@ NEW_OPTIMIZER = Event(
 )
 LOADED_OPTIMIZER = Event("torch.optim:Optimizer.__setstate__", order=[Feature.RANK, Feature.REPLAY])
 _LR = "torch.optim.lr_scheduler"
-NEW_SCHEDULER = Event(f"{_LR}:LRScheduler.__init__", f"{_LR}:SequentialLR.__init__", order=[Feature.SCHEDULES])
+NEW_SCHEDULER = Event(
+    f"{_LR}:LRScheduler.__init__", f"{_LR}:SequentialLR.__init__", order=[Feature.SCHEDULES, Feature.FIRST_STEPS]
+)
 NEW_LAMBDA_LR = Event(f"{_LR}:LambdaLR.__init__", order=[Feature.RANK])
-NEW_PLATEAU = Event(f"{_LR}:ReduceLROnPlateau.__init__", order=[Feature.RANK])
+NEW_PLATEAU = Event(f"{_LR}:ReduceLROnPlateau.__init__", order=[Feature.RANK, Feature.FIRST_STEPS])
 PLATEAU_STEP = Point(f"{_LR}:ReduceLROnPlateau.step", order=[Feature.SCHEDULES])
 SCHEDULER_STEP = Point(f"{_LR}:LRScheduler.step", order=[Feature.FRAMEWORKS])
 OWN_SCHEDULER_STEP = Point(order=[Feature.SCHEDULES])  # Of the classes that the script uses.
@@ -203,7 +206,7 @@ COMPILED_WRITE = Point(  # These raise no audit event.
 LOAD = Point(
     "torch.serialization:load",
     "safetensors.torch:load_file",
-    order=[Feature.RESUME, Feature.REPLAY, Feature.SHARED_PATHS],
+    order=[Feature.FIRST_STEPS, Feature.RESUME, Feature.REPLAY, Feature.SHARED_PATHS],
 )
 OPEN = Point("io:open", order=[Feature.JOURNAL, Feature.REPLAY, Feature.SHARED_PATHS])
 TERMINAL_WRITE = Point(order=[Feature.REPLAY, Feature.JOURNAL])  # Of sys.stdout and sys.stderr.
@@ -229,5 +232,6 @@ AUDIT = AuditEvents(
         Feature.SHARED_PATHS,
         Feature.REPLAY,
         Feature.CALLBACK_FILES,
+        Feature.FIRST_STEPS,
     ],
 )

@@ -7,6 +7,4 @@ script has at the save goes into the run's attachments:
 * the generators with which its loaders and their workers go on (``loaders``, ``generators``);
 * its files (``saved_files``, and ``files/rewind.py``);
 * the models of its finished trainings (``trainings``).
-
-``first_steps`` checks that the restarted script begins as it did at first.
 """

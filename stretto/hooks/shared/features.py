@@ -16,7 +16,7 @@ class Feature(Enum):
     KEPT = "past/operations.py"
     RESUME = "resuming/"
     VARIABLES = "resuming/variable_watch.py"
-    FIRST_STEPS = "resuming/first_steps.py"
+    FIRST_STEPS = "identity/"
     RANK = "script/rank.py"
     DATA = "data/"
     MODULES = "script/model/modules.py"

@@ -107,6 +107,7 @@ if __name__ == "sitecustomize":
             if any(word.startswith("from multiprocessing.") for word in sys.orig_argv):
                 importlib.import_module(f"{_PACKAGE}.intercept.bystanders").hold_signals()
             importlib.import_module(f"{_PACKAGE}.files.guard").guard_from_start(os.environ["STRETTO_JOIN"])
+            importlib.import_module(f"{_PACKAGE}.identity.reads").watch_from_start(os.environ["STRETTO_JOIN"])
             _explain_missing_input()
         importlib.import_module(f"{_PACKAGE}.intercept.other_backends").install()
         sys.meta_path.insert(0, _TorchFirst())
