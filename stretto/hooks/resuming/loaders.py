@@ -17,15 +17,12 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from torch import Tensor
-from torch.utils.data import DataLoader, IterableDataset, get_worker_info
+from torch.utils.data import DataLoader, get_worker_info
 
 from ..data.generators import GENERATORS
-from ..data.lazy_batches import can_defer
 from ..data.own_generators import find_generators
 from ..data.random_streams import is_main_thread
 from ..data.rank_data import RankData
-from ..data.shards import is_divided_by_samples
-from ..data.sources import batch_samplers_of
 from ..files.watch import FileWatch
 from ..intercept import points
 from ..intercept.patch import Function, assigned
@@ -206,8 +203,7 @@ class LoaderStates:
         step = self._data.controller.counter.global_step
         former_step, earlier = self._places.get(source.number, (-1, 0))
         place = self._places[source.number] = step, (earlier + 1 if former_step == step else 0)
-        is_numbered = can_defer(loader) and not isinstance(loader.dataset, IterableDataset)
-        reading = self._readings[loader] = Reading(source, place, self._draws, is_numbered=is_numbered)
+        reading = self._readings[loader] = Reading(source, place, self._draws, loader)
         if loader._iterator is not None:
             self._readings[loader._iterator] = reading
         if not reading.is_in_thread:
@@ -226,7 +222,7 @@ class LoaderStates:
         others = [item for item in self._passes.items() if item[0] != source.number][1 - _KEPT_SOURCES :]
         self._passes = dict([*others, (source.number, _Pass(reading.place, loader.num_workers, after=after))])
         self._samples = {one: x for one, x in self._samples.items() if one in dict(others)}
-        has_memory = source.has_state or not is_divided_by_samples(batch_samplers_of(loader)[-1])
+        has_memory = source.has_state or not reading.has_pytorchs_sampler
         is_first = former is not None and self._first.get(source.number, {}).get("place") == former.place
         if former is not None and reading.is_numbered and not (has_memory or is_first):
             self._draws.forget(source.number, *former.place)
@@ -252,7 +248,8 @@ class LoaderStates:
     def _read(self, reading: Reading | None, sampler: Iterator[Any], number: int) -> Any:
         if reading is None or not (reading.is_numbered and self._is_alone()):
             return next(sampler)
-        indices = reading.draw(2 + number, partial(next, sampler))
+        may_draw = not (number and reading.has_pytorchs_sampler)
+        indices = reading.draw(2 + number, partial(next, sampler)) if may_draw else next(sampler)
         self._on_indices(reading, indices)
         if isinstance(indices, list) and type(indices) is not list:
             return indices

@@ -6,9 +6,13 @@ from collections.abc import Callable
 from typing import Any, TypeAlias, TypeVar
 from zlib import crc32
 
+from torch.utils.data import DataLoader
+
 from ..data.draws import Drawer, Draws, Place
+from ..data.lazy_batches import can_defer
 from ..data.random_streams import is_main_thread
-from ..data.sources import Source
+from ..data.shards import is_divided_by_samples
+from ..data.sources import Source, batch_samplers_of
 
 T = TypeVar("T")
 PassPlace: TypeAlias = tuple[int, int]
@@ -20,15 +24,17 @@ class Reading:
 
     Attributes:
         is_numbered: whether its batches can be skipped, since each comes with the states of its generators.
+        has_pytorchs_sampler: whether its sampler draws only for its first index, and remembers nothing.
         is_in_thread: whether a thread reads it. What the loop draws meanwhile looks like the thread's draws.
         order: the number of batches whose indices were read, and a checksum of those.
     """
 
-    def __init__(self, source: Source, place: PassPlace, draws: Draws, *, is_numbered: bool) -> None:
+    def __init__(self, source: Source, place: PassPlace, draws: Draws, loader: DataLoader[Any]) -> None:
         self.source = source
         self.place = place
         self.is_in_thread = not is_main_thread()
-        self.is_numbered = is_numbered and not self.is_in_thread
+        self.is_numbered = can_defer(loader) and not (source.is_stream or self.is_in_thread)
+        self.has_pytorchs_sampler = is_divided_by_samples(batch_samplers_of(loader)[-1])
         self.order = (0, 0)
         self._draws = draws
         self._drawer = Drawer()
