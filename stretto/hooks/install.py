@@ -58,6 +58,9 @@ def install() -> None:
     """Follow the optimizers, the modules and the data loaders of this process."""
     settings: Settings = decode(os.environ[VARIABLE])
     process = None if settings.resume is None else process_for(settings.resume)
+    reads = None if settings.first_steps is None else reads_for(settings.first_steps)
+    if process is not None and reads is not None:
+        process.describe_used = reads.describe_used
     if process is not None and process.number:
         settings = _for_later_process(settings, process)
     if process is not None and process.is_finished:
@@ -99,8 +102,6 @@ def install() -> None:
     _install_features(rank, data, modules, settings, variables, resumption)
     if settings.first_steps is not None:
         number = 0 if process is None else process.number
-        if process is not None:
-            process.describe_used = reads_for(settings.first_steps).describe_used
         FirstStepsCheck(rank, data, settings, number, lambda: resumption is not None and resumption.is_exact).install()
     points.PLATEAU_STEP.set(Feature.SCHEDULES, PlateauMetrics(data.controller, rank.leader).step)
     if settings.undo_log is not None:

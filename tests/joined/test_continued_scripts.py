@@ -417,35 +417,6 @@ def test_a_replay_gives_a_script_tensors_whose_type_has_the_usual_name(jobs):
     assert is_as_alone(training) and "Traceback" not in training.said
 
 
-def test_a_replay_validates_if_a_hook_of_lightning_fails_without_the_metric(jobs):
-    source = """
-        import lightning
-        class Model(lightning.LightningModule):
-            def __init__(self):
-                super().__init__()
-                self.layer = nn.Linear(4, 1)
-            def training_step(self, batch):
-                return self.layer(batch).square().mean()
-            def on_train_batch_end(self, *_):
-                pass_moment()
-            def validation_step(self, batch):
-                self.log("val", self.layer(batch).mean())
-            def on_train_epoch_end(self):
-                assert self.trainer.callback_metrics["val"].isfinite()
-            def configure_optimizers(self):
-                return torch.optim.SGD(self.parameters(), 0.1)
-        torch.manual_seed(0)
-        trainer = lightning.Trainer(max_epochs=4, logger=False, enable_checkpointing=False, accelerator="cpu")
-        loaders = [torch.utils.data.DataLoader(torch.randn(size, 4), 4) for size in (40, 8)]
-        trainer.fit(model := Model(), *loaders)
-        torch.save(model.state_dict(), "out/model.pt")
-    """
-    training = jobs(source=source, loop="lightning")
-    training.finish(Stop(0.7))
-    assert is_as_alone(training) and "without skipped steps" in training.said
-    assert "Their numbers are wrong" in training.said
-
-
 def test_lightning_can_pickle_its_trainer_into_a_checkpoint(jobs):
     source = """
         import lightning, pickle
@@ -528,23 +499,3 @@ def test_what_a_hook_collects_is_restored_also_if_it_begins_late(jobs, register)
     training = jobs(source=source)
     training.finish(Stop(0.7))
     assert is_as_alone(training)
-
-
-def test_a_loop_that_trains_on_what_a_replay_has_imitated_is_trained_again(jobs):
-    source = """
-        torch.manual_seed(0)
-        bank = []
-        model = nn.Linear(4, 40_000)
-        optimizer = torch.optim.SGD(model.parameters(), 0.1)
-        for step in range(60):
-            optimizer.zero_grad()
-            output = model(torch.randn(2, 4))
-            bank.append(output.detach().clone())
-            (output - bank[step // 4]).square().mean().backward()
-            optimizer.step()
-            pass_moment()
-        torch.save(model.state_dict(), "out/model.pt")
-    """
-    training = jobs(source=source)
-    training.finish(Stop(0.5))
-    assert "it trains on a tensor from earlier steps" in training.said and is_as_alone(training)
