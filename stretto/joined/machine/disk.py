@@ -116,6 +116,7 @@ class ThisDisk(Disk):
         self._kept = ScriptState(group.label, memory, on_disk, host.continuation)
         self._kept_at = -math.inf
         self._found: SavedRun | None = None
+        self._step_with_gaps: int | None = None
         self._resume_source: Status | None = None
         """The machine whose files this one needs before the first start of a resumed command."""
         self.is_stopping = False
@@ -419,6 +420,9 @@ class ThisDisk(Disk):
             return None
         self._unpack(self._found)
         header = self._found.header
+        is_of_early_release = header.config.options.fastest is None  # (the first ones saved no optimizer state)
+        if self._launch.accepts_changes or is_of_early_release or is_at_end(header.state):
+            self._step_with_gaps = header.state.global_step
         header = replace(header, config=adopt_choices(header.config, self._launch.options))
         self._found = SavedRun(header, self._found.tensors)
         division = division_of(header.config)
@@ -437,21 +441,26 @@ class ThisDisk(Disk):
                 self._kept.keep_past(one.header.history, header.state.round)
         return self._describe(header)
 
+    def accepts_gaps(self, global_step: int) -> bool:
+        return global_step == self._step_with_gaps
+
     def _describe(self, header: Header) -> Saved:
         history = header.history if header.is_complete else None
         step = history.global_step if history and history.own and history.own.exceeds_checkpoint else None
         return Saved(header.config, header.state, self._machine, header.is_complete, step)
 
     def find_last_copy(self) -> Saved | None:
-        own = self._find_own_copy()
-        fetched = None if self._copies is None else self._copies.latest
-        if fetched is not None and (own is None or _is_better(fetched.header, own.header)):
-            own = fetched
+        own = _choose_copy(self._find_own_copy(), None if self._copies is None else self._copies.latest)
+        if own is not None and not own.header.is_complete and self._saver is not None:
+            own = _choose_copy(own, self._read_first(self._find_files()))
         if self._trainer is not None:
             self._resume_source = self._find_files_of_copy(own)
         self._found = fetch_saved(self._group, own, self._on_disk)
         if self._found is None and self._trainer is not None:  # (a new spare has no copy yet)
             self._found = fetch_saved(self._group, self._restore_if_better(None), self._on_disk)
+        elif self._found is not None and not self._found.header.is_complete:
+            restored = fetch_saved(self._group, self._restore_if_better(self._found), self._on_disk)
+            self._found = _choose_copy(self._found, restored)
         if self._found is None:
             return None
         self._unpack(self._found)
@@ -663,7 +672,10 @@ class ThisDisk(Disk):
         return f"To keep the final weights, run: stretto weights FILE {self._kept_as}".rstrip()
 
 
-def _is_better(fetched: Header, own: Header) -> bool:
-    """An earlier copy cannot restore the tensors that the run has begun to train since."""
-    is_whole = fetched.config.stages == own.config.stages or fetched.state.global_step >= own.state.global_step
-    return is_whole and fetched.worth > own.worth
+def _choose_copy(own: SavedRun | None, other: SavedRun | None) -> SavedRun | None:
+    """Return the better one. An earlier copy cannot restore the tensors that the run has begun to train since."""
+    if own is None or other is None:
+        return own or other
+    mine, its = own.header, other.header
+    is_whole = its.config.stages == mine.config.stages or its.state.global_step >= mine.state.global_step
+    return other if is_whole and its.worth > mine.worth else own

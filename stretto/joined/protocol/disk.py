@@ -53,6 +53,10 @@ class Disk:
         """Like :meth:`find_saved`, for the last round of this run that has copied the scripts' weights."""
         return None
 
+    def accepts_gaps(self, global_step: int) -> bool:
+        """Return whether the run was resumed at this step, and may go on without all that its scripts had there."""
+        return False
+
     def settle_saved(self, *, loads: bool) -> None:
         """Make its weights those of the run, or forget it. All machines call it."""
 

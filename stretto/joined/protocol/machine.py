@@ -91,6 +91,8 @@ class Machine:
         """Whether the machines have repeated a gather since the last round."""
         self._saved: Saved | None = None
         """A saved run, until the scripts have shown whether they have a better checkpoint."""
+        self._has_gone_back = False
+        """Whether the scripts have started again for want of the optimizer state, and have yet to get it."""
         self._has_missed_retry = False
         """Whether a script waits for the first round with a batch size that another one has given up."""
         self.state = RunState()
@@ -520,10 +522,10 @@ class Machine:
         if self.script is not None:
             self.script.restart_if_failed()
             self._restart_if_due(statuses)
-        if self.state.sharing.assignments and not any(attendance.is_active(s, self.state) for s in statuses):
-            script = self.script if any(one.machine == self._share for one in participants) else None
-            self._weights.unpark()
-            self.state = resuming.restore_scripts(self.state, self._group, self._disk, script)
+        are_all_new = not any(attendance.is_active(status, self.state) for status in statuses)
+        if self.state.sharing.assignments and are_all_new and not self._restore_scripts(participants):
+            return
+        self._has_gone_back = False
         self._disk.record.share(self._group, statuses, self.state.leader)
         resuming.share_past(self.state, self._group, self._disk, participants, self.script)
         before = data_checks.remember_datasets(self.state, participants)
@@ -539,6 +541,21 @@ class Machine:
             self._disk.on_statuses(statuses, self.state)
         self._notices.on_state(self.state, self._weights.config)
         self._progress.on_round(statuses, before, self.state, self._weights.config)
+
+    def _restore_scripts(self, participants: Sequence[Participant]) -> bool:
+        """No script has the state of the last round. Return whether these have got it; otherwise all start again."""
+        script = self.script if any(one.machine == self._share for one in participants) else None
+        self._weights.unpark()
+        self.state = resuming.restore_scripts(self.state, self._group, self._disk, script)
+        is_exact = sync_mode_of(self._weights.config, self.state).is_synchronous
+        self._has_gone_back = is_exact and resuming.needs_earlier_copy(
+            self.state, self._group, self._disk, participants[0], has_gone_back=self._has_gone_back
+        )
+        if self._has_gone_back:
+            self._say("the scripts lack the latest optimizer state, so they start again from the last whole copy")
+            self._close_script()
+            self._go_back()
+        return not self._has_gone_back
 
     def _may_have_caught_up(self, statuses: Sequence[Status]) -> bool:
         """A machine that nobody awaits has sent its status right after the last round, so that status is old.

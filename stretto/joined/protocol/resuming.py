@@ -11,11 +11,12 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from stretto.errors import UsageError
+from stretto.errors import DataError, UsageError
 from stretto.hooks.messages.leader import ENDING, STOP, Decision, TrainingHistory, step_of_ending
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined.protocol import checks, events
+from stretto.joined.protocol.attendance import can_catch_up
 from stretto.joined.protocol.disk import Disk, Saved
 from stretto.joined.protocol.divisions import division_of, sync_mode_of
 from stretto.joined.protocol.gathering import gather
@@ -105,13 +106,41 @@ def restore_scripts(state: RunState, group: Group, disk: Disk, script: Script | 
 
     All machines call it. ``script`` is this machine's, if it takes part in the coming round.
     """
-    has_state = script is None or disk.restore_optimizer(script, state.global_step)
+    has_state = script is None or disk.restore_optimizer(script, state.global_step) or not script.is_waiting
     found = gather(group, (has_state, disk.history), tuple[bool, TrainingHistory | None]).values()
     histories = [history for _, history in found if history is not None]
     if script is not None and histories:
         disk.restore_history(script, max(histories, key=lambda history: history.global_step))
     is_restored = all(has_state for has_state, _ in found)
     return events.update(state, restored_round=state.round + 1 if is_restored else 0)
+
+
+def needs_earlier_copy(state: RunState, group: Group, disk: Disk, first: Participant, *, has_gone_back: bool) -> bool:
+    """Return whether the scripts that :func:`restore_scripts` has served cannot go on with all-reduces from this step.
+
+    All machines call it. ``has_gone_back``: whether the run has just resumed its best copy for that reason.
+
+    Raises:
+        DataError: they cannot go on from any other step either.
+    """
+    has_place = can_catch_up(first.report, first.global_step, state)
+    if has_place and state.restored_round == state.round + 1:
+        return False
+    found = gather(group, (disk.accepts_gaps(state.global_step), has_gone_back), tuple[bool, bool]).values()
+    if any(is_accepted for is_accepted, _ in found):
+        return False
+    start = f"all scripts that had reached step {state.global_step:,} were lost"
+    if not has_place:
+        raise DataError(
+            f"{start}, and that of machine {first.machine} begins with other weights and does not tell its step. The "
+            "save stays. Let the script load the state of its optimizer too, or no checkpoint, and add --resume"
+        )
+    if any(has_tried for _, has_tried in found):
+        raise DataError(
+            f"{start}, and no machine has an optimizer state that fits. The save stays. Repeat the command, with any "
+            "lost machine that is back. To continue even without that state, add --resume"
+        )
+    return True
 
 
 def share_past(

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
+from stretto.errors import DataError
 from stretto.hooks.messages.leader import TrainingHistory
 from stretto.hooks.messages.rounds import LOOP_TENSOR, StateTensor
 from stretto.hooks.shared.reasons import Cause, because
@@ -40,6 +41,9 @@ class StateTransfer:
 
         The sender is the first script whose update has counted, and which has its whole past. If it fails,
         the next one takes its place.
+
+        Raises:
+            DataError: a script that is admitted to all-reduces has not got that state.
         """
         active = [one.machine for one in self._plan.participants if not state.of(one.machine).is_behind]
         senders = [machine for machine in self._plan.weights or active if machine not in self._lack_past]
@@ -54,6 +58,11 @@ class StateTransfer:
             if all(matches.values()):
                 return state
             break
+        if self._plan.is_exact and self._plan.weights and self._plan.admitted:
+            raise DataError(
+                f"a restarted script has not got the optimizer state of step {state.global_step:,}: that does not fit, "
+                "or all scripts that had it were lost. Repeat the command to continue from the last save"
+            )
         return events.deviate(state, because(Cause.OPTIMIZER_STATE_INCOMPLETE, state.global_step))
 
     def _broadcast(self, sender: int, script: Script | None) -> dict[int, bool]:

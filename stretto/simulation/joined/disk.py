@@ -91,7 +91,9 @@ class ToyDisk(Disk):
         return Saved(header.config, header.state, None if own is None else own.header.machine, header.is_complete)
 
     def find_last_copy(self) -> Saved | None:
-        copies = filter(None, (self._find_own_copy(), self._fetched))
+        own = self._find_own_copy()
+        on_disk = self._files[self._group.label].run if own is not None and not own.header.is_complete else None
+        copies = filter(None, (own, self._fetched, on_disk and self._copy(on_disk)))
         best = max(copies, key=lambda saved: saved.header.worth, default=None)
         self._found = fetch_saved(self._group, best, DiskTensors())
         if self._found is None:

@@ -378,3 +378,32 @@ def test_a_run_stops_if_it_loses_all_scripts_that_have_weights_which_no_machine_
     monkeypatch.setattr(ToyScript, "write", write)
     cluster = run(sharing(2, steps=90), Fault(9.0, "crash", (1,)))
     assert all("add --resume to continue" in str(machine.error) for machine in cluster.machines.values())
+
+
+UNEQUAL = replace(
+    sharing(2, replace(TRAINER, recipe=replace(TRAINER.recipe, micro_batches=2)), steps=100), step_seconds=(2.0, 0.25)
+)
+"""The slow first machine soon has no work, and gets only the weights."""
+
+
+def errors(cluster):
+    return {str(machine.error) for machine in cluster.machines.values() if machine.error is not None}
+
+
+def test_the_run_goes_back_to_a_whole_copy_if_the_only_script_with_the_optimizer_state_crashes():
+    text = said(run(UNEQUAL, Fault(32.0, "crash", (1,))))
+    assert "from the last whole copy" in text and ONE_MACHINE in text
+
+
+def test_the_run_fails_if_no_machine_has_the_optimizer_state(monkeypatch):
+    monkeypatch.setattr("stretto.simulation.joined.disk._SAVED_ROUNDS", 0.0)
+    cluster = run(UNEQUAL, Fault(32.0, "kill", (1,)))
+    (error,) = errors(cluster)
+    assert "no machine has an optimizer state" in error
+
+
+def test_a_script_that_has_loaded_only_weights_supplies_no_result(monkeypatch):
+    monkeypatch.setattr("stretto.simulation.joined.disk._SAVED_ROUNDS", 1.0)
+    training = sharing(2, replace(PLAIN, saves_only_weights=True), steps=16)
+    (error,) = errors(run(training, Fault(7.0, "blackout", (0,)), epochs=3, saves_every=16))
+    assert "does not tell its step" in error

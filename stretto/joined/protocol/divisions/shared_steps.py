@@ -317,7 +317,7 @@ class SharedSteps:
     def list_warnings(self, state: RunState, statuses: Sequence[Status]) -> list[str]:
         return [
             f"the script of machine {s.name} cannot catch up, because it has loaded weights without the state "
-            "of their optimizer, which tells the step. It trains only if no other script is left"
+            "of their optimizer, which tells the step. The others train without it"
             for s in statuses
             if s.report and not s.report.finished_process and not can_catch_up(s.report, s.global_step, state)
         ]
