@@ -149,6 +149,7 @@ def test_a_key_that_may_only_use_objects_hears_what_the_bucket_keeps(warnings):
             lead(1)
             assert not warnings
             quirks.clear()
+            BackupStore.in_bucket(URL, "new").clear()
             client.make_bucket_versioned("bucket")
             quirks.update(("versioning", "uploads"))
             lead(2, 3).close(is_finished=True)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import torch
 
+from stretto.errors import StrettoError
 from stretto.joined.launch import Launch
 from stretto.joined.machine.adapter import Connection
 from stretto.joined.machine.disk import ThisDisk
@@ -37,5 +38,9 @@ def make_machine(connection: Connection, launch: Launch, gpu: torch.device | Non
     network = GradientBuffer(group, memory)
     gradients = network if launch.gpus is None else HostGradients(connection.make_collectives(), memory, network)
     machine = Machine(host, group, gradients, model, disk)
-    machine.enter()
+    try:
+        machine.enter()
+    except StrettoError:
+        disk.close()  # (otherwise the next job would wait for the end of its heartbeat)
+        raise
     return machine, disk
