@@ -41,7 +41,7 @@ class LoopDraws:
     def unfinished(self) -> dict[Place, dict[str, Any]]:
         return {self._place: self._before} if self._before else {}
 
-    def begin_gap(self, **_: object) -> None:
+    def begin_gap(self) -> None:
         """What lies between a backward pass and an update belongs to no gap, since the optimizer may draw."""
         self._leave()
         step = self._controller.counter.global_step

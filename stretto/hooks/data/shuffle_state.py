@@ -10,10 +10,11 @@ import base64
 import json
 import random
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 import torch
 
+from ..intercept.patch import skip
 from ..shared.devices import accelerator_in_use
 from ..shared.generator_states import USED_DEVICES
 from ..shared.optional_numpy import HAS_NUMPY, np
@@ -26,12 +27,14 @@ from .orders import Order
 from .passes import DataProgress, Pass
 from .shards import Seat
 
+_LOST_ORDER: Final = "it cannot repeat the random order of its samples. Shuffle them with a generator of their own"
+
 
 class ShuffleState:
     """Describes the shuffle of shared steps as JSON, or replaces it with the leader's of the same step.
 
     Attributes:
-        on_lack: gets the name of what cannot be restored.
+        on_lack: gets the reason if a script that trains alone cannot get the order that it has had.
     """
 
     def __init__(self, seat: Seat, progress: DataProgress) -> None:
@@ -40,10 +43,7 @@ class ShuffleState:
         self._progress = progress
         self.kept = Draws()
         self.draws = LoopDraws(seat, self.kept)
-        self.on_lack: Callable[[str], None] = self.note_lack
-
-    def note_lack(self, name: str) -> None:
-        self._training.note_deviation(because(Cause.LACKS_STATE, name))
+        self.on_lack: Callable[[str], None] = skip
 
     def describe(self) -> str:
         if not self._streams.may_keep_orders:
@@ -69,7 +69,7 @@ class ShuffleState:
             names = ["cpu", *(f"device {device}" for device in range(len(texts) - 1))]
             self.kept.add(Place(0, step, number, 0), "", dict(zip(names, map(_to_state, texts), strict=True)))
         if (self.draws.is_incomplete or state.get("lacks_gaps")) and self._progress.leading is None:
-            self.on_lack("the random order of its samples")
+            self.on_lack(_LOST_ORDER)
         passes = state.get("passes", ())
         later = [one for one in passes if one[1] > self._streams.passes.get(one[0], (-1, None))[0]]
         self._streams.saved_passes = {loader: (step, _from_text(text)) for loader, step, text in later}
@@ -121,13 +121,19 @@ class ShuffleState:
             return
         order.repeat(leading.draws)
         if not (state["has_all_draws"] and state["first_batch"] == order.first_batch):
-            self.on_lack("the random order of its samples")
+            self._lack("the random order of its samples")
         else:
             self._check_read_ahead(current)
 
     def _check_read_ahead(self, current: Pass) -> None:
         if current.order.cursor.read > current.discarded + current.drawn:
-            self.on_lack("the batches that its loader had read ahead")
+            self._lack("the batches that its loader had read ahead")
+
+    def _lack(self, name: str) -> None:
+        """Divided steps go on with other batches, as they do without those of a lost machine."""
+        if self._training.is_alone and self._training.is_undivided:
+            self.on_lack(_LOST_ORDER)
+        self._training.note_deviation(because(Cause.LACKS_STATE, name))
 
 
 def _describe_order(order: Order) -> dict[str, Any]:

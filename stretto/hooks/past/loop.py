@@ -201,7 +201,7 @@ class LoopPast(Past):
 
     def _begin_gap(self) -> None:
         if self._mode.thread is not None:
-            self._data.shuffle.draws.begin_gap(replays=self._mode.replays)
+            self._data.shuffle.draws.begin_gap()
 
     def _on_epoch_end(self) -> None:
         if not self._is_in_lockstep and self._is_followed:

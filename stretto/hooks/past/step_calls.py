@@ -85,7 +85,8 @@ class StepCalls:
             if not is_model or is_transforming():
                 return proceed(module, *args, **kwargs)
             call = partial(self._variables.call_model, module, partial(self._call_model, proceed, module, args, kwargs))
-            return self._results.on_model(module, call) if self._results and self._mode.is_alone else call(None)
+            with self._draws.paused():
+                return self._results.on_model(module, call) if self._results and self._mode.is_alone else call(None)
 
     def _call_model(self, proceed: Function, module: nn.Module, args: Any, kwargs: Any, shapes: Any) -> Any:
         if self._mode.skips_steps or (self._mode.skips and not torch.is_grad_enabled()):
@@ -118,7 +119,7 @@ class StepCalls:
             mark(stand_ins)
             if self._mode.thread is not None:
                 self._reads.on_backward(loss)
-                self._draws.begin_gap(replays=self._mode.replays)
+                self._draws.begin_gap()
         return None
 
     def _skip_backward(self, tensors: Any, args: Any, kwargs: Any) -> None:

@@ -31,7 +31,7 @@ from .trainings import FinishedTrainings, Place
 from .variables import Variables
 
 _PROGRESS_SECONDS: Final = 10.0
-_OTHER_BATCH: Final = "its loader yields another batch than before. Let the dataset draw from the global generators"
+_OTHER_BATCH: Final = "its loader yields other batches than before. Let it keep no state but generators"
 
 
 class Resumption:

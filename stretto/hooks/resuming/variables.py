@@ -20,9 +20,10 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdRef
 
 from ..script.history.attribute_values import write_value
-from ..script.history.attributes import is_helper, is_of_framework, is_of_script, list_attributes, number_alike
+from ..script.history.attributes import is_helper, is_of_framework, list_attributes, number_alike
 from ..script.model.modules import Modules
 from ..shared.optional_numpy import HAS_NUMPY, np
+from ..shared.script_code import is_of_script
 from ..shared.torch_internals import count_writes, list_backward_hooks, list_hooks, without_subclasses
 
 _OF_PYTORCH: Final = frozenset(vars(nn.Module()))

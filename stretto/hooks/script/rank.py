@@ -115,6 +115,7 @@ class Rank:
         schedules.on_scheduler = self._schedule_states.add_scheduler
         output = "" if settings.undo_log is None else settings.undo_log.root
         self.verdict = Verdict(data.controller, self._publish_false_past)
+        data.shuffle.on_lack = self.verdict.fail
         self.own_state = OwnState(
             data.controller,
             self._schedule_states,

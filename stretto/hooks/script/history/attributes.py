@@ -2,25 +2,16 @@
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, TypeVar
 
+from ...shared.script_code import FRAMEWORKS, is_of_script
 from .attribute_values import Value, read_value, write_value
 
 T = TypeVar("T")
 _HELPER_DEPTH: Final = 2
-_FRAMEWORKS: Final = {
-    "torch",
-    "transformers",
-    "trl",
-    "accelerate",
-    "lightning",
-    "lightning_fabric",
-    "pytorch_lightning",
-}
 
 
 class Adopted(NamedTuple):
@@ -116,20 +107,12 @@ def is_helper(x: object, owner: object) -> bool:
     return x is not owner and (type(x) is SimpleNamespace or is_own)
 
 
-def is_of_script(kind: Any) -> bool:
-    """Return whether the script, and no library, has defined a class or a function."""
-    package = (kind.__module__ or "builtins").partition(".")[0]
-    if package in sys.stdlib_module_names or package in _FRAMEWORKS or package == __name__.partition(".")[0]:
-        return False
-    return "-packages" not in (getattr(sys.modules.get(kind.__module__), "__file__", None) or "")
-
-
 def is_of_framework(owner: object) -> bool:
     return is_framework_module(type(owner).__module__)
 
 
 def is_framework_module(name: str) -> bool:
-    return name.partition(".")[0] in _FRAMEWORKS
+    return name.partition(".")[0] in FRAMEWORKS
 
 
 def number_alike(named: Iterable[tuple[str, T]]) -> dict[str, T]:
