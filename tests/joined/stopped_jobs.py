@@ -5,26 +5,26 @@ import json
 import os
 import re
 import shutil
-import signal
 import subprocess
 import sys
 import time
 from collections import Counter
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from textwrap import dedent
 from types import SimpleNamespace
 
-import psutil
 import pytest
 import stopped_scripts
 import torch
 from support import forked, processes
+from support.power_cuts import cut_power
 
 from stretto.joined.machine import command
 from stretto.launch.hosts import run_folder
 
 _WITHOUT_VALUES = ("training_args.bin", "rng_state.pth", "hparams.yaml")
+_UNFORKED = 'TALLY=8 MOMENTS=9 exec "$@" 8>>"$TALLY_FILE" 9>>"$MOMENTS_FILE"'
+"""The hooks must not see that the files of the test are opened."""
 _PROLOGUE = """
 import os, random, signal, sys, time
 from pathlib import Path
@@ -82,6 +82,8 @@ class Jobs:
         self.disk = top / "disk"
         self.project = self.disk / "project"
         self.script = [sys.executable, stopped_scripts.__file__, str(seed), *(f"{k}={x!r}" for k, x in changes.items())]
+        if self.training.has_fork_server:  # (its workers need the hooks of a Python that is no fork)
+            self.script = ["sh", "-c", _UNFORKED, "sh", *self.script]
         if source:
             (top / "train.py").write_text(_PROLOGUE + dedent(source))
             self.script = [sys.executable, str(top / "train.py")]
@@ -167,32 +169,6 @@ def import_packages(training):
     pytest.importorskip(names.get(training.loop, "torch"))
     if "events" in training.habits:
         pytest.importorskip("torch.utils.tensorboard")
-
-
-def cut_power(job):
-    """All processes stop before any ends, so that none can react."""
-    found = []
-    while job.poll() is None and (new := set(list_processes(job)).difference(found)):
-        found += new
-        send(new, signal.SIGSTOP)
-    send(found, signal.SIGKILL)
-    job.wait()
-    for process in found:
-        with suppress(psutil.NoSuchProcess):
-            while process.status() != psutil.STATUS_ZOMBIE:
-                time.sleep(0.005)
-
-
-def list_processes(job):
-    with suppress(psutil.NoSuchProcess):
-        return [top := psutil.Process(job.pid), *top.children(recursive=True)]
-    return []
-
-
-def send(receivers, number):
-    for process in receivers:
-        with suppress(psutil.NoSuchProcess):
-            process.send_signal(number)
 
 
 def read_folder(folder):

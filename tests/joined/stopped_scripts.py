@@ -10,10 +10,13 @@ import copy
 import itertools
 import json
 import logging
+import multiprocessing
 import os
+import queue
 import random
 import signal
 import sys
+import threading
 import time
 from collections import defaultdict
 from dataclasses import dataclass, replace
@@ -24,7 +27,7 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import nn
-from torch.utils.data import DataLoader, Dataset, DistributedSampler
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset, get_worker_info
 
 HARNESS = {}
 """The test's own variables. They differ by job, and must not explain a difference."""
@@ -33,6 +36,8 @@ CLASSES = 4
 MODEL_HABITS = ["norm", "dropout", "hook", "statistics hook", "counter", "penalty", "memory", "hidden state"]
 LOOP_HABITS = ["average", "accumulates", "clips", "predictions", "best copy", "mixes", "metric", "plateau"]
 OUTPUT_HABITS = ["center", "bank", "confusion"]
+LOADERS = ["endless", "sampler", "lazy sampler", "shuffles in place", "stream", "thread"]
+OWN_GENERATORS = ["nested generator", "global generator"]
 FILE_HABITS = ["dated log", "open log", "logging", "checkpoint", "rotates", "best file", "history", "events"]
 
 
@@ -48,6 +53,9 @@ class Training:
     workers: int = 0
     persists: bool = False
     own_generator: bool = False
+    loader: str = ""
+    shuffles_with: str = "random"
+    has_fork_server: bool = False
     ranks: int = 1
     epochs: int = 4
     samples: int = 120
@@ -85,7 +93,25 @@ def draw(seed):
     kinds = [*kept_states.HABITS] if is_plain else [kind.__name__ for kind in kept_states.OF_CALLBACKS]
     keeps = rng.sample(kinds, rng.randint(0, 2))
     more = rng.sample(OUTPUT_HABITS, rng.randint(0, 1)) * is_plain
-    return replace(training, keeps=tuple(keeps), habits=(*training.habits, *more))
+    training = replace(training, keeps=tuple(keeps), habits=(*training.habits, *more))
+    return draw_data(training, rng)
+
+
+def draw_data(training, rng):
+    is_single = training.ranks == 1 and training.trainings != "processes"
+    loader = rng.choice(LOADERS) if rng.random() < 0.5 and training.ranks == 1 else ""
+    if training.loop in ("trainer", "by hand"):
+        loader = loader if loader == ("stream" if training.loop == "trainer" else "shuffles in place") else ""
+    augments = rng.choice(OWN_GENERATORS) if rng.random() < 0.25 else training.augments
+    if loader == "thread" and not training.workers and augments:
+        augments = "nested generator"  # (even alone, a thread and the loop would share a generator by chance)
+    return replace(
+        training,
+        loader=loader,
+        shuffles_with=rng.choice(["random", "numpy", "torch"]),
+        augments=augments,
+        has_fork_server=bool(training.workers) and is_single and rng.random() < 0.2,
+    )
 
 
 def count(letter):
@@ -110,6 +136,7 @@ def pass_moment():
 class Words(Dataset):
     def __init__(self, words, labels):
         self.words, self.labels = words, labels
+        self.transforms = [Jitter()] if T.augments == "nested generator" else []
 
     def __len__(self):
         return len(self.words)
@@ -117,8 +144,105 @@ class Words(Dataset):
     def __getitem__(self, index):
         count(b"L")
         draws = {"torch": lambda: torch.rand(()), "random": random.random, "numpy": np.random.rand}
-        noise = draws.get(T.augments, GENERATOR.random if T.augments else float)()
+        draws |= {"default_rng": GENERATOR.random, "global generator": PYTHONS_GENERATOR.random}
+        noise = draws.get(T.augments, float)() + sum(transform(index) for transform in self.transforms)
         return self.words[index], torch.tensor([1 + float(noise)]), self.labels[index]
+
+
+class Jitter:
+    """Like a transform of MONAI. How much it draws depends on the sample."""
+
+    def __init__(self):
+        self.generator = np.random.RandomState(1)
+
+    def __call__(self, index):
+        return self.generator.rand(1 + index % 3).mean()
+
+
+def choose(count):
+    draws = {"random": random.randrange, "numpy": np.random.randint, "torch": lambda n: int(torch.randint(n, ()))}
+    return draws[T.shuffles_with](count)
+
+
+def shuffle(rows):
+    for end in range(len(rows) - 1, 0, -1):
+        other = choose(end + 1)
+        rows[end], rows[other] = rows[other], rows[end]
+    return rows
+
+
+class OwnSampler:
+    def __init__(self, count):
+        self.rows = list(range(count))
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __iter__(self):
+        if T.loader == "lazy sampler":
+            left = self.rows.copy()
+            return (left.pop(choose(len(left))) for _ in self.rows)
+        return iter(shuffle(self.rows if T.loader == "shuffles in place" else self.rows.copy()))
+
+
+class Stream(IterableDataset):
+    """Shuffles through a buffer."""
+
+    def __init__(self, data):
+        self.data = data
+
+    def __len__(self):
+        return len(self.data) // 16 * 16
+
+    def __iter__(self):
+        worker = get_worker_info()
+        buffer = []
+        for row in range(len(self))[slice(worker.id, None, worker.num_workers) if worker else slice(None)]:
+            buffer.append(self.data[row])
+            if len(buffer) == 30:
+                yield buffer.pop(choose(30))
+        yield from shuffle(buffer)
+
+
+class Forever:
+    def __init__(self, batches):
+        self.batches = batches
+
+    def __iter__(self):
+        while True:
+            yield from self.batches
+
+
+class EndlessLoader(DataLoader):
+    """Like those of timm and YOLO."""
+
+    def __init__(self, *args, **kwargs):
+        super().__init__(*args, **kwargs)
+        vars(self)["batch_sampler"] = Forever(self.batch_sampler)
+        self.running = None
+
+    def __len__(self):
+        return len(self.batch_sampler.batches)
+
+    def __iter__(self):
+        if self.running is None:
+            self.running = super().__iter__()
+        for _ in range(len(self)):
+            yield next(self.running)
+
+
+class ThreadLoader(DataLoader):
+    """Like that of MONAI."""
+
+    def __iter__(self):
+        def fill():
+            for batch in DataLoader.__iter__(self):
+                ready.put(batch)
+            ready.put(None)
+
+        ready = queue.Queue(2)
+        threading.Thread(target=fill, daemon=True).start()
+        yield from iter(ready.get, None)
 
 
 def pad(samples):
@@ -224,17 +348,19 @@ def make_loader(data, *, trains):
     options = {"num_workers": T.workers, "persistent_workers": T.persists, "collate_fn": pad, "drop_last": trains}
     if trains and T.ranks > 1:
         return DataLoader(data, 4, sampler=DistributedSampler(data), **options)
-    return DataLoader(
-        data, 8, trains, generator=torch.Generator().manual_seed(1) if T.own_generator else None, **options
-    )
+    options["generator"] = torch.Generator().manual_seed(1) if T.own_generator else None
+    if trains and T.loader == "stream":
+        return DataLoader(Stream(data), 8, **options)
+    if trains and T.loader in ("sampler", "lazy sampler", "shuffles in place"):
+        return DataLoader(data, 8, sampler=OwnSampler(len(data)), **options)
+    kind = {"endless": EndlessLoader, "thread": ThreadLoader}.get(T.loader if trains else "", DataLoader)
+    return kind(data, 8, trains, **options)
 
 
 def list_batches(data, loader, epoch):
     if T.loop == "by hand":
-        return (
-            pad([data[i] for i in rows])
-            for rows in torch.randperm(len(data))[: len(data) // 8 * 8].view(-1, 8).tolist()
-        )
+        order = torch.tensor(list(loader.sampler)) if T.loader else torch.randperm(len(data))
+        return (pad([data[i] for i in rows]) for rows in order[: len(data) // 8 * 8].view(-1, 8).tolist())
     if T.ranks > 1:
         loader.sampler.set_epoch(epoch)
     return loader
@@ -422,6 +548,7 @@ def train_with_trainer(model, data, held_out, folder, name):
         use_cpu=True,
         disable_tqdm=True,
     )
+    data = Stream(data) if T.loader == "stream" else data
     trainer = Trainer(Task(), arguments, pad, data, held_out.dataset, callbacks=[notes := Notes()])
     loss = trainer.train(get_last_checkpoint(arguments.output_dir) if "checkpoint" in T.habits else None).training_loss
     kept = ("loss", "eval_loss", "grad_norm", "learning_rate", "total_flos")
@@ -586,16 +713,24 @@ def begin():
 
 
 def install_hooks():
-    if "FORKED" in os.environ and "STRETTO_JOIN" in os.environ:  # (a fork runs no sitecustomize)
+    """A fork runs no sitecustomize."""
+    if "FORKED" in os.environ and "STRETTO_JOIN" in os.environ and "_stretto_hooks" not in sys.modules:
         from stretto.hooks.install import install
 
         install()
 
 
 RANK = 0
-if __name__ == "__main__":
+PYTHONS_GENERATOR = random.Random(2)
+if __name__ in ("__main__", "__mp_main__"):
     changes = dict(option.split("=") for option in sys.argv[2:])
     T = replace(draw(int(sys.argv[1])), **{name: ast.literal_eval(value) for name, value in changes.items()})
+if __name__ == "__mp_main__":  # (a data worker from the fork server)
+    GENERATOR = np.random.default_rng(0)
+if __name__ == "__main__":
+    if T.has_fork_server:
+        multiprocessing.set_start_method("forkserver")
+        multiprocessing.set_forkserver_preload(["torch"])
     begin()
     if T.trainings == "processes" and T.part < 0:
         sys.exit(run_children([(["part=0"], {})]) or run_children([(["part=1"], {})]))

@@ -19,11 +19,11 @@ from unittest.mock import Mock
 import psutil
 import pytest
 import torch
-from stopped_jobs import cut_power, list_processes, send
 from stopped_jobs import real_pace_jobs as real_pace_jobs
 from support.forked import ForkedPopen
 from support.network_namespaces import only_loopback
 from support.ports import free_port
+from support.power_cuts import cut_power, list_processes, send
 from support.stores import seaweedfs
 from test_parked_weights import large_model as large_model
 
