@@ -150,7 +150,7 @@ class ThisDisk(Disk):
         self._host.keep_first_start()
         script = self._host.script
         is_interrupted = self.is_stopping or (script is not None and (script.exit_code or 0) > _KILLED)
-        if self._folder is None or not (saves and (is_interrupted or self._has_save)):
+        if self._file is None or not (saves and (is_interrupted or self._has_save)):
             self._host.continuation.remove_journal()
         self._host.continuation.close()
 
