@@ -15,7 +15,8 @@ from test_shared_steps import share as share
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 SCRIPTS = str(Path(__file__).with_name("callback_scripts.py"))
-LACKS = "could not get"
+LACKS = "the restarted script of machine"
+MISFIT = "the run's values of"
 DIVIDED = "--divide=epochs"
 EACH_LOOP = pytest.mark.parametrize(
     ("loop", "arguments"), [("trainer", {"evaluates": "epoch"}), ("lightning", {}), ("plain", {})], ids=str
@@ -92,20 +93,20 @@ def test_a_loop_that_sets_its_rate_by_its_evaluations_resumes_with_that_rate(tra
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize(
-    ("loop", "arguments", "name"),
-    [
-        ("trainer", {"place": "memory"}, "KeepBest.keeper.kept"),
-        ("lightning", {"place": "outside"}, "best-"),
-    ],
-    ids=["memory", "outside"],
-)
-def test_what_cannot_be_copied_is_named_and_withdraws_the_claim(train, saved_runs, loop, arguments, name):
-    assert train(loop, ALL_REDUCE, "--restarts=0", steps=80, ends_at=53, **arguments).code == 1
+def test_a_callback_gets_back_the_best_weights_that_it_keeps_in_memory(train, saved_runs):
+    assert train("trainer", ALL_REDUCE, "--restarts=0", steps=80, ends_at=53, place="memory").code == 1
+    ended = train("trainer", ALL_REDUCE, steps=80, place="memory")
+    assert ended.code == 0 and SAME_MODEL in ended.said
+    assert_same_result(alone("trainer", steps=80, place="memory"), ended.saved(0), ended.saved(1))
+
+
+@pytest.mark.proof
+def test_a_run_fails_if_the_file_of_a_callback_is_lost_on_all_machines(train, saved_runs):
+    assert train("lightning", ALL_REDUCE, "--restarts=0", steps=80, ends_at=53, place="outside").code == 1
     for path in Path().glob("best-?.pt"):
         path.unlink()
-    ended = train(loop, ALL_REDUCE, steps=80, **arguments)
-    assert ended.code == 0 and f"has caught up {LACKS} {name}" in ended.said and SAME_MODEL not in ended.said
+    ended = train("lightning", ALL_REDUCE, steps=80, place="outside")
+    assert ended.code == 5 and "cannot supply the result, because best-" in ended.said
 
 
 @pytest.mark.sampled(1)
@@ -121,13 +122,16 @@ def test_a_script_with_a_checkpoint_of_the_saved_step_ends_like_the_script_alone
 @pytest.mark.proof
 @pytest.mark.parametrize(
     ("resumes", "name"),
-    [(False, "KeepBest.keeper.steps from"), (True, "KeepBest.keeper.best")],
+    [
+        (False, f"{MISFIT} KeepBest.keeper.steps do not fit"),
+        (True, "own checkpoint, and so lacks KeepBest.keeper.best"),
+    ],
     ids=["count", "checkpoint"],
 )
 def test_with_divided_epochs_a_script_names_what_does_not_fit_its_steps(train, saved_runs, resumes, name):
     assert train("trainer", DIVIDED, "--restarts=0", steps=32, resumes=resumes, ends_at=12).code == 1
     ended = train("trainer", DIVIDED, steps=32, resumes=resumes)
-    assert ended.code == 0 and f"{LACKS} {name}" in ended.said
+    assert ended.code == 0 and name in ended.said
 
 
 def assert_same_best(result, expected):
@@ -153,7 +157,7 @@ def test_with_divided_epochs_a_resume_keeps_the_best_model_and_the_rate(train, r
         # Lightning validates after ten batches, which the last shortened epoch does not have.
         assert len(result["losses"]) == len(expected["losses"]) - (loop == "lightning")
     if loop == "lightning":  # (its callback lowers a rate that also follows the steps)
-        assert f"{LACKS} the variables from which the script sets its learning rates from" in ended.said
+        assert f"{MISFIT} the variables from which the script sets its learning rates" in ended.said
     else:
         assert LACKS not in ended.said
         assert results[0]["rate"] == pytest.approx(expected["rate"])

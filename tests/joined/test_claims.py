@@ -16,7 +16,7 @@ from stretto.joined.protocol.status import Report
 def test_only_the_claim_for_a_plain_loop_depends_on_what_it_decides_by(has_own_loop):
     state = RunState(sharing=Sharing(has_own_loop=has_own_loop))
     config = RunConfig(options=Options(), machines=2, division=SLICES)
-    verdict = summarize_model(state, config, has_all_data=True, has_false_past=False, explains=True)
+    verdict = summarize_model(state, config, has_all_data=True, explains=True)
     assert "It matches" in verdict and ("unless the loop decides by" in verdict) == has_own_loop
     claim = describe_model(state, config)
     assert "the model is that of one machine" in claim and ("unless the loop decides by" in claim) == has_own_loop

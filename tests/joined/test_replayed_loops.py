@@ -141,8 +141,7 @@ def test_the_run_fails_and_keeps_its_save_when_no_script_has_its_past(restart):
 
 def test_a_script_that_lacks_its_best_file_leaves_the_result_to_one_that_has_it(restart):
     said = restart("--divide=auto", twist="pickles", failure_at=BEST_STEP).said
-    assert "'out-1/best.pickle' on machine 1 may be outdated" in said
-    assert "'out-1/best.pt' is not what the run has written" in said
+    assert all(f"'out-1/best.{kind}' is not what the run has written" in said for kind in ("pt", "pickle"))
     assert "the result is that of machine 0" in said
 
 

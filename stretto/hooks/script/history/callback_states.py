@@ -64,19 +64,20 @@ class CallbackStates:
     def _follows_steps(self, name: str, attribute: str) -> bool:
         return len({step.get(name, {}).get(attribute) for step in self._first_steps}) == _WATCHED_STEPS
 
-    def adopt_at_other_step(self, leading: Mapping[str, Any], roots: Sequence[str]) -> list[str]:
+    def adopt_at_other_step(self, leading: Mapping[str, Any], roots: Sequence[str]) -> tuple[list[str], list[str]]:
         """Like :meth:`adopt`, but keep what changes in each step.
 
-        The number of a step or an epoch is taken, since it may name a file. It is also returned, since it does not
-        fit this script's count.
+        The number of a step or an epoch is taken, since it may name a file. The second result names both kinds, since
+        they do not fit this script's count.
         """
         fitting = {}
-        positions = []
+        unfitting = []
         for name, one in leading.items():
-            values = {key: text for key, text in one["values"].items() if not self._follows_steps(name, key)}
-            fitting[name] = one | {"values": values}
-            positions += [f"{name}.{key}" for key in one["changed"] if _POSITION.search(key)]
-        return self.adopt(fitting, roots) + positions
+            counts = {key for key in one["values"] if self._follows_steps(name, key)}
+            values = {key: text for key, text in one["values"].items() if key not in counts}
+            fitting[name] = {"values": values, "changed": [key for key in one["changed"] if key not in counts]}
+            unfitting += [f"{name}.{key}" for key in one["changed"] if key in counts or _POSITION.search(key)]
+        return self.adopt(fitting, roots), unfitting
 
     def list_changed(self, roots: Sequence[str], *, has_checkpoint: bool) -> list[str]:
         """Return the names of the state that a restart has lost."""

@@ -242,10 +242,15 @@ class OwnState:
         self._received = None
         self._has_past = True
         callbacks = json.loads(history.callbacks)
-        lacking = self._callbacks.adopt_at_other_step(callbacks, self.roots)
-        lacking += self._schedules.adopt_at_other_step(json.loads(history.schedules))
+        lacking, unfitting = self._callbacks.adopt_at_other_step(callbacks, self.roots)
+        unfitting += self._schedules.adopt_at_other_step(json.loads(history.schedules))
         may_set_rates = any(one["changed"] for one in callbacks.values())  # (or else the rates follow the steps)
-        self._report([name for name in lacking if name != RATES or may_set_rates])
+        self._report(lacking)
+        if unfitting := [name for name in unfitting if name != RATES or may_set_rates]:
+            self._warn_once(
+                f"with divided epochs, the restarted script of machine {self._controller.training.machine} counts its "
+                f"own steps, and the run's values of {_name_some(unfitting)} do not fit them. With --divide steps, they would"
+            )
         self._files.expect(history.files, self.roots)
         self.check_files()  # (not every evaluation has a sync point)
 
