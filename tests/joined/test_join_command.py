@@ -76,7 +76,10 @@ def test_an_invitation_is_read_from_a_file_as_people_save_it(tmp_path, text, enc
 def run_python(tmp_path, code, *folders):
     """Run code as a process of a command under ``stretto join``, without installed packages."""
     path = os.pathsep.join(map(str, (command._STARTUP, *folders)))
-    environ = {"STRETTO_JOIN": '{"Settings": {"undo_log": null, "resume": null}}', "PYTHONPATH": path}
+    environ = {
+        "STRETTO_JOIN": '{"Settings": {"undo_log": null, "resume": null, "first_steps": null}}',
+        "PYTHONPATH": path,
+    }
     code = f"import sitecustomize; {code}"
     return subprocess.run(
         [sys.executable, "-S", "-B", "-c", code], env=environ, cwd=tmp_path, capture_output=True, text=True, check=False

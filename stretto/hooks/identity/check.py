@@ -15,6 +15,7 @@ from typing import Any, Final
 from weakref import WeakValueDictionary, ref
 
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LambdaLR
 
 from ..data.rank_data import RankData
 from ..encoding import encode
@@ -222,7 +223,7 @@ class FirstStepsCheck:
             is_computed = (first is None or is_exact) and training.is_undivided and not training.is_run_by_trainer
             now |= results | {"layout": self._describe_layout()} if is_computed else {}
             now["seeds_itself"] = self._start.get("seeds_itself")
-        if first is not None and (is_exact or not self._rank.plateaus):
+        if first is not None and (is_exact or not (self._rank.plateaus or training.is_run_by_trainer)):
             findings = compare(first, now, self._find_random_fields)
             self._judge(findings if is_exact else weaken(findings), first, place="in a later training, ")
         self._keep(name, now)
@@ -230,14 +231,19 @@ class FirstStepsCheck:
     def _check_rates(self, optimizer: Optimizer) -> None:
         """A function of the script may have the length of the schedule, which shows only after a warm-up.
 
-        The steps are 2, 3, 4, 6, 8, 12 and so on. Rates that follow a metric may be wrong in a replay.
+        The steps are 2, 3, 4, 6, 8, 12 and so on. Rates that follow a metric may be wrong in a replay. A framework
+        skips its evaluations there, by which a callback may set the rates, so only those of such functions count.
         """
         step = self._controller.counter.current_step
         if step // (step & -step) > 3 or self._rank.plateaus or not self._controller.division.is_in_lockstep:
             return
-        now = {"rates": list_rates(optimizer), "loaded": self._start.get("loaded")}
+        now: Record = {"rates": list_rates(optimizer), "counts": [self._start.get("loaded")]}
+        if self._controller.training.is_run_by_trainer:
+            of_steps = [one for one in _unique(self._schedulers.values()) if isinstance(one, LambdaLR)]
+            now["rates"] = [float(one.get_last_lr()[0]) for one in of_steps]
+            now["counts"] += [one.last_epoch for one in of_steps]
         first = self._records.find(name := f"step {step}")
-        if first is not None and first["loaded"] == now["loaded"]:
+        if first is not None and first["counts"] == now["counts"]:
             is_same = are_equal(first["rates"], now["rates"], _RATES_TOLERANCE)
             self._judge([Finding("" if is_same else f"it has another learning rate in step {step:,}", Weight.HINT)], {})
         self._keep(name, now)
