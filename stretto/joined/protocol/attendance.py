@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from stretto.errors import DataError
+from stretto.hooks.messages.leader import ENDING, OFFSET, step_of_ending
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined.protocol import events
 from stretto.joined.protocol.ledger import origin_of
@@ -74,6 +75,15 @@ def can_catch_up(report: Report, global_step: int, state: RunState) -> bool:
     has_first_weights = origin_of(report.initial_checksums) == state.sharing.origin
     has_loaded_steps = report.has_loaded_state and global_step > report.steps
     return has_first_weights or has_loaded_steps or report.data.recipe.counts_steps
+
+
+def find_first_step(state: RunState, global_step: int) -> int:
+    """Return that of the present training. A script in an earlier one would put the weights into the wrong model.
+
+    A training that an exception has ended, such as a pruned trial, is known only by the offset of the next one.
+    """
+    ends = (step_of_ending(topic) for topic in state.values if topic.startswith((ENDING, OFFSET)))
+    return max((end + 1 for end in ends if end < global_step), default=0)
 
 
 def find_awaited(statuses: Sequence[Status], state: RunState) -> list[Status]:

@@ -92,7 +92,7 @@ class Machine:
         self._saved: Saved | None = None
         """A saved run, until the scripts have shown whether they have a better checkpoint."""
         self._has_gone_back = False
-        """Whether the scripts have started again for want of the optimizer state, and have yet to get it."""
+        """Whether the scripts have started again for want of the optimizer state, and none has trained since."""
         self._has_missed_retry = False
         """Whether a script waits for the first round with a batch size that another one has given up."""
         self.state = RunState()
@@ -523,9 +523,10 @@ class Machine:
             self.script.restart_if_failed()
             self._restart_if_due(statuses)
         are_all_new = not any(attendance.is_active(status, self.state) for status in statuses)
-        if self.state.sharing.assignments and are_all_new and not self._restore_scripts(participants):
+        if not are_all_new:
+            self._has_gone_back = False
+        elif self.state.sharing.assignments and not self._restore_scripts(participants):
             return
-        self._has_gone_back = False
         self._disk.record.share(self._group, statuses, self.state.leader)
         resuming.share_past(self.state, self._group, self._disk, participants, self.script)
         before = data_checks.remember_datasets(self.state, participants)
@@ -544,18 +545,20 @@ class Machine:
 
     def _restore_scripts(self, participants: Sequence[Participant]) -> bool:
         """No script has the state of the last round. Return whether these have got it; otherwise all start again."""
-        script = self.script if any(one.machine == self._share for one in participants) else None
+        own = next((one for one in participants if one.machine == self._share), None)
+        script = None if own is None else self.script
         self._weights.unpark()
-        self.state = resuming.restore_scripts(self.state, self._group, self._disk, script)
+        self.state = resuming.restore_scripts(self.state, self._group, self._disk, script, own)
         is_exact = sync_mode_of(self._weights.config, self.state).is_synchronous
-        self._has_gone_back = is_exact and resuming.needs_earlier_copy(
+        must_go_back = is_exact and resuming.needs_earlier_copy(
             self.state, self._group, self._disk, participants[0], has_gone_back=self._has_gone_back
         )
-        if self._has_gone_back:
+        if must_go_back:
+            self._has_gone_back = True
             self._say("the scripts lack the latest optimizer state, so they start again from the last whole copy")
             self._close_script()
             self._go_back()
-        return not self._has_gone_back
+        return not must_go_back
 
     def _may_have_caught_up(self, statuses: Sequence[Status]) -> bool:
         """A machine that nobody awaits has sent its status right after the last round, so that status is old.

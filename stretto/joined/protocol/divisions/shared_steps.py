@@ -17,13 +17,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from stretto.hooks.messages.data import DataOrder
-from stretto.hooks.messages.leader import ENDING, OFFSET, step_of_ending
 from stretto.hooks.messages.rounds import Resume
 from stretto.hooks.shared.assignments import Assignment, assignment_at
 from stretto.hooks.shared.recipes import BATCHES, SLICES, TURNS, Recipe
 from stretto.hooks.shared.shortcuts import TURN_TAKING
 from stretto.joined.protocol import data_checks, events, rates
-from stretto.joined.protocol.attendance import can_catch_up, find_done, find_final, is_active
+from stretto.joined.protocol.attendance import can_catch_up, find_done, find_final, find_first_step, is_active
 from stretto.joined.protocol.divisions import broken_cycles, descriptions, step_tally, step_times
 from stretto.joined.protocol.divisions.assigning import Assigner
 from stretto.joined.protocol.divisions.balancing import find_workloads
@@ -365,7 +364,7 @@ def _find_ready(state: RunState, statuses: Sequence[Status], plan: Plan, active:
     if active and not _can_admit(state, statuses, plan):
         return [one for one in plan.participants if one.machine in active]
     max_lag = _NEAR * max(MIN_INTERVAL, plan.steps)
-    earliest = max(global_step - max_lag, _find_first_step(state, global_step))
+    earliest = max(global_step - max_lag, find_first_step(state, global_step))
     if state.sharing.has_own_loop:
         # A script can take only the state of optimizers that it has. If no other trains, it must come all the way.
         since = (one.report.optimizers_since for one in plan.participants if one.machine in active)
@@ -393,15 +392,6 @@ def _can_admit(state: RunState, statuses: Sequence[Status], plan: Plan) -> bool:
         return False  # The scripts have moved on since their step, and may have dropped their optimizers.
     # A further optimizer repeats the full sync of a step. An admitted script continues from the first one.
     return not state.sharing.has_own_loop or state.sharing.last_full_sync != plan.state.global_step
-
-
-def _find_first_step(state: RunState, global_step: int) -> int:
-    """Return that of the present training. A script in an earlier one would put the weights into the wrong model.
-
-    A training that an exception has ended, such as a pruned trial, is known only by the offset of the next one.
-    """
-    ends = (step_of_ending(topic) for topic in state.values if topic.startswith((ENDING, OFFSET)))
-    return max((end + 1 for end in ends if end < global_step), default=0)
 
 
 def _has_work(sharing: Sharing, machine: int, global_step: int, active: set[int]) -> bool:
