@@ -131,6 +131,7 @@ def test_a_collator_that_masks_and_sorts_keeps_the_claim():
 
 
 def test_only_the_first_machine_gets_one_more_whole_batch():
+    torch.compiler.reset()  # (a script that has compiled anything is tested in other steps)
     first, second = (Machine(Script(classify, batch=6, steps=7), number).slices[2:7] for number in (0, 1))
     assert first == [0.5, 0.5, None, 0.5, 0.5] and second == [0.5] * 5
 

@@ -41,7 +41,7 @@ class Header(Struct, frozen=True, kw_only=True):
         strategy: the present one.
         blocks: for each of the first tensors, the index of its slot. The blocks of a slot are its rows, in order.
         buckets: the blocks that each state of the outer optimizer is about.
-        outer: describes these states, which have the next tensors; see :func:`stretto.checkpoint.flatten`.
+        outer: describes these states, which have the next tensors; see :func:`stretto.checkpoint.state_tree.flatten`.
         machine: the number of the machine that has saved it.
         names: of the parameters, by their places in the optimizers.
         buffers: the small buffers of that machine's script, by name.

@@ -249,7 +249,8 @@ class OwnState:
         if unfitting := [name for name in unfitting if name != RATES or may_set_rates]:
             self._warn_once(
                 f"with divided epochs, the restarted script of machine {self._controller.training.machine} counts its "
-                f"own steps, and the run's values of {_name_some(unfitting)} do not fit them. With --divide steps, they would"
+                f"own steps, and the run's values of {_name_some(unfitting)} do not fit them. "
+                "With --divide steps, they would"
             )
         self._files.expect(history.files, self.roots)
         self.check_files()  # (not every evaluation has a sync point)
