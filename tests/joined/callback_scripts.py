@@ -48,6 +48,8 @@ class Keeper:
         if self.place == "folder":
             assert f"out-{MACHINE}" in Path(self.kept).parts
             values["best"] = torch.load(self.kept)
+        elif self.place == "memory":
+            values["best"] = self.kept.state_dict()
         self.model.save(**values)
 
 

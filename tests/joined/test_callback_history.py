@@ -92,12 +92,13 @@ def test_a_loop_that_sets_its_rate_by_its_evaluations_resumes_with_that_rate(tra
     assert_same_result(alone("plain", steps=80, by_hand=True), ended.saved(0), ended.saved(1))
 
 
-@pytest.mark.proof
-def test_a_callback_gets_back_the_best_weights_that_it_keeps_in_memory(train, saved_runs):
-    assert train("trainer", ALL_REDUCE, "--restarts=0", steps=80, ends_at=53, place="memory").code == 1
-    ended = train("trainer", ALL_REDUCE, steps=80, place="memory")
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("loop", ["trainer", "lightning"])
+def test_a_callback_gets_back_the_best_weights_that_it_keeps_in_memory(train, saved_runs, loop):
+    assert train(loop, ALL_REDUCE, "--restarts=0", steps=80, ends_at=73, place="memory").code == 1
+    ended = train(loop, ALL_REDUCE, steps=80, place="memory")
     assert ended.code == 0 and SAME_MODEL in ended.said
-    assert_same_result(alone("trainer", steps=80, place="memory"), ended.saved(0), ended.saved(1))
+    assert_same_result(alone(loop, steps=80, place="memory"), ended.saved(0), ended.saved(1))
 
 
 @pytest.mark.proof

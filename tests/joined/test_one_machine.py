@@ -249,9 +249,8 @@ def test_a_crash_inside_the_copy_of_the_optimizer_state_goes_back_to_the_copy_be
     assert compare(join, "plain", ()).count(RESTART) == 1
 
 
-def test_best_weights_that_no_save_has_are_reported(join):
-    said = join("plain", machines=1, file=__file__, shows_all=False, crashes=(71,), keeper="in place").said
-    assert "into tensors that were not saved" in said and "It matches" not in said
+def test_best_weights_that_are_copied_in_place_come_back(join):
+    compare(join, "plain", (71,), keeper="in place")
 
 
 @pytest.mark.parametrize(("options", "restarts"), [((), 1), (("--restarts=0",), 0)])
@@ -321,11 +320,9 @@ def test_a_restarted_script_does_not_find_its_own_checkpoint(join, step):
     compare(join, "by_hand", (step,), resumes=True)
 
 
-def test_weights_that_a_hook_keeps_come_back_but_its_choice_is_doubted(join):
+def test_weights_that_a_hook_keeps_come_back(join):
     pytest.importorskip("lightning")
-    doubt = "a callback has copied the weights"
-    said = compare(join, "lightning", (53,), doubt, keeps=True)
-    assert "It matches" not in said
+    compare(join, "lightning", (53,), keeps=True)
 
 
 @pytest.mark.parametrize(("loop", "package"), [("plain", "torch"), ("lightning", "lightning")])

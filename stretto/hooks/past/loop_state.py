@@ -54,6 +54,7 @@ class LoopState:
             gradients = self._list_gradients(pieces) if has_gradients else {}
             description = {
                 "variables": variables,
+                "copies": self._variables.describe_copies(),
                 "tensors": tensors,
                 "gradients": gradients,
                 "reads": reads,
@@ -84,6 +85,9 @@ class LoopState:
         """Give the script this state. What it cannot get goes to its verdict."""
         description = state.description
         verdict = self._rank.verdict
+        if copies := description["copies"]:
+            self._variables.rebuild_copies(copies)
+            self._rank.own_state.tensors.fill(self._rank.own_state.list_module_tensors())
         with without_subclasses(), torch.no_grad():
             variables = read_value(description["variables"], self._rank.own_state.roots, state.pieces)
             if lacking := self._variables.adopt(variables):

@@ -25,6 +25,7 @@ from ..script.model.modules import Modules
 from ..shared.optional_numpy import HAS_NUMPY, np
 from ..shared.script_code import is_of_script
 from ..shared.torch_internals import count_writes, list_backward_hooks, list_hooks, without_subclasses
+from .module_copies import describe_copies, rebuild_copy
 
 _OF_PYTORCH: Final = frozenset(vars(nn.Module()))
 _WRAPPERS: Final = ("torch.nn.parallel", "torch.distributed", "torch._dynamo", "torch.jit", "torch.fx")
@@ -116,10 +117,15 @@ class Variables:
         self._callbacks: dict[str, object] = {}
         self._surveyed: set[str] = set()
 
-    def _list_all(self) -> dict[str, _Variable]:
+    def _list_of_callbacks(self) -> dict[str, _Variable]:
+        """Return their attributes, and the outer variables."""
         found = dict(pair for name, one in self._outer.items() for pair in _with_parts(name, one, _DEPTH))
         for name, callback in self._callbacks.items():
             found |= dict(_list_parts(name, callback, _DEPTH))
+        return found
+
+    def _list_all(self) -> dict[str, _Variable]:
+        found = self._list_of_callbacks()
         for name, module in self._modules.list_named().items():
             found |= _list_of_module(name, module)
         return found
@@ -239,6 +245,19 @@ class Variables:
                     lengths[name] = length
         return {"values": values, "lengths": lengths}
 
+    def describe_copies(self) -> dict[str, Any]:
+        held = {name: x for name, one in self._list_of_callbacks().items() if isinstance(x := one.get(), nn.Module)}
+        return describe_copies(self._modules, held)
+
+    def rebuild_copies(self, described: dict[str, Any]) -> None:
+        """The verdict hears of one that cannot be made, since its saved tensors are left over."""
+        for name, description in described.items():
+            one = self._find(name)
+            can_assign = one is not None and one.holder is not None and type(one.holder) is not _Items
+            if one and can_assign and (module := rebuild_copy(self._modules, description)) is not None:
+                object.__setattr__(one.holder, one.name, module)
+                self._outer |= {name: one} if name in self._candidates else {}
+
     def list_tensors(self) -> list[Tensor]:
         """Return those that :meth:`describe` includes."""
         tensors: list[Tensor] = []
@@ -312,7 +331,7 @@ def _with_parts(name: str, variable: _Variable, depth: int) -> Iterator[tuple[st
         yield from _list_parts(name, x, depth - 1)
     elif depth and _has_helpers(x):
         yield from _list_parts(name, _Items(x), depth)
-    elif not callable(x) and not inspect.ismodule(x):
+    elif isinstance(x, nn.Module) or not (callable(x) or inspect.ismodule(x)):
         yield name, variable
 
 

@@ -39,7 +39,7 @@ class Contents:
 
     def __init__(self, module: nn.Module, *, belongs: bool, name: str = "") -> None:
         self.name = name
-        self.created_at = int(name.rpartition("@")[2].partition("#")[0] or 0)
+        self.created_at = step_of_creation(name)
         self.belongs = belongs
         self.kind = type(module).__name__
         self.is_norm = isinstance(module, NormBase)
@@ -116,6 +116,13 @@ class Modules:
 
     def find(self, name: str) -> nn.Module | None:
         return self._named.get(name)
+
+    def rename(self, by_name: Mapping[str, nn.Module]) -> None:
+        """Let these modules stand for those that an earlier start of the script has created."""
+        renamed = set(map(id, by_name.values()))
+        for name in (name for name, module in self.list_named().items() if id(module) in renamed):
+            del self._named[name]
+        self._named.update(by_name)
 
     def has_dropped(self, name: str) -> bool:
         kind, step, number = re.split("[@#]", name)[-3:]
@@ -195,6 +202,10 @@ class Modules:
         self.orphans.update({id(p): p for p in contents.parameters.values()})
         self.before_death(contents)
         self.on_death(contents)
+
+
+def step_of_creation(name: str) -> int:
+    return int(name.rpartition("@")[2].partition("#")[0] or 0)
 
 
 def _is_trained_model(module: nn.Module, top: nn.Module) -> bool:
