@@ -50,7 +50,7 @@ def test_the_last_line_needs_no_newline(end: bytes) -> None:
         (b"1\t2\tnan\t1", r"line 2: expected a number for the rating, found 'nan'"),
         (b"1\t2\t1e99\t1", r"line 2: expected a number for the rating, found '1e99'"),
         (b"1\t2\t3\t4\t5", r"line 2: expected 4 fields separated by tabs, found 5"),
-        (b"\xff" * 99, r"line 2: the first character is not UTF-8"),
+        (b"\xff" * 99, r"line 2: this is not UTF-8"),
     ],
 )
 def test_the_error_for_a_damaged_line_names_it(line: bytes, words: str) -> None:
