@@ -171,6 +171,31 @@ def test_other_settings_of_the_optimizer_or_the_schedule_are_another_training(
     assert has_output_of_script_alone(training)
 
 
+AVERAGED = """
+    torch.manual_seed(0)
+    model = nn.Linear(4, 1)
+    average = model.weight.detach().clone()
+    os.getenv("FOLD")
+    for step, _ in make_steps(model):
+        decay = min(1 - 1 / int(os.environ["LENGTH"]), step / (step + 0.1))
+        average.lerp_(model.weight.detach(), weight=1 - decay)
+        with torch.no_grad():
+            model.bias.mul_(1 - model.weight.norm().item() / 100)
+    torch.save(average, "out/average.pt")
+"""
+
+
+@pytest.mark.parametrize(("variable", "is_other"), [("LENGTH", True), ("FOLD", False)])
+def test_another_decay_of_a_moving_average_is_another_training(jobs, monkeypatch, variable, is_other):
+    training = jobs(source=AVERAGED)
+    training.run(Stop(0.6))
+    monkeypatch.setenv(variable, "200")
+    run_alone(training)
+    code, said = say_last(training)
+    assert code == 0 and ("before step 12, it calls lerp_()" in said) == (OTHER in said) == is_other
+    assert has_output_of_script_alone(training)
+
+
 def test_a_later_training_of_the_script_is_compared_too(jobs, monkeypatch):
     source = """
         torch.manual_seed(0)

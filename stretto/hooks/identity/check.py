@@ -31,6 +31,7 @@ from ..shared.torch_internals import count_ranks
 from ..shared.unrecorded import unrecorded
 from .chance import ALL_FIELDS, find_random_fields
 from .comparison import Finding, Record, Weight, compare, find_difference, has_same_data, weaken
+from .factors import Factors, describe_difference
 from .measures import StepMeasures, describe_platform, measure_weights
 from .optimizers import are_equal, count_loaded_steps, describe_settings, list_rates
 from .reads import is_edit, reads_for
@@ -101,6 +102,7 @@ class FirstStepsCheck:
         self._records = Records(self._config, settings.machine, process)
         self._reads = reads_for(self._config)
         self._measures = StepMeasures(data, rank.backward)
+        self._factors = Factors()
         self._schedulers = WeakValueDictionary[int, Any]()
         self._numbers = count()
         self._optimizers = 0
@@ -117,6 +119,7 @@ class FirstStepsCheck:
         for event in (points.NEW_SCHEDULER, points.NEW_PLATEAU):
             event.set(Feature.FIRST_STEPS, lambda x: self._schedulers.setdefault(next(self._numbers), x))
         points.FIRST_UPDATE.set(Feature.FIRST_STEPS, self._before_first_update)
+        points.WEIGHT_FACTORS.set(Feature.FIRST_STEPS, self._factors.on_call)
         points.STEP_END.set(Feature.FIRST_STEPS, self._on_step)
         points.BEFORE_FIRST_SYNC.set(Feature.FIRST_STEPS, self._check_start)
 
@@ -148,10 +151,12 @@ class FirstStepsCheck:
         is_later = self._controller.syncs.has_synced
         if self._measures.is_watching and (is_later or not self._controller.training.is_undivided):
             self._watch(False)
+        if not is_later:
+            self._factors.forget()  # (they may follow from results that each start computes and rounds anew)
         if (optimizer := self._latest()) is None:
             return
         if is_later:
-            self._check_rates(optimizer)
+            self._check_later_step(optimizer)
         elif not self._start["steps"]:
             self._start["steps"].append(self._measures.pop())
             self._start |= {"layout": self._describe_layout(), "gradients": self._measure_gradients(optimizer)}
@@ -228,15 +233,29 @@ class FirstStepsCheck:
             self._judge(findings if is_exact else weaken(findings), first, place="in a later training, ")
         self._keep(name, now)
 
-    def _check_rates(self, optimizer: Optimizer) -> None:
-        """A function of the script may have the length of the schedule, which shows only after a warm-up.
-
-        The steps are 2, 3, 4, 6, 8, 12 and so on. Rates that follow a metric may be wrong in a replay. A framework
-        skips its evaluations there, by which a callback may set the rates, so only those of such functions count.
-        """
+    def _check_later_step(self, optimizer: Optimizer) -> None:
+        """The length of a schedule or a decay shows only after a warm-up. So compare in steps 2, 3, 4, 6, 8, 12, ..."""
+        self._factors.end_step()
         step = self._controller.counter.current_step
-        if step // (step & -step) > 3 or self._rank.plateaus or not self._controller.division.is_in_lockstep:
+        if step // (step & -step) > 3 or not self._controller.division.is_in_lockstep:
             return
+        self._check_factors(step)
+        if not self._rank.plateaus:
+            self._check_rates(optimizer, step)
+
+    def _check_factors(self, step: int) -> None:
+        if now := self._factors.pop():
+            first = self._records.find(name := f"factors in step {step}")
+            if difference := describe_difference(first or {}, now):
+                self._judge([Finding(difference, Weight.HINT)], {}, place=f"before step {step:,}, ")
+            self._keep(name, now)
+
+    def _check_rates(self, optimizer: Optimizer, step: int) -> None:
+        """Rates that follow a metric may be wrong in a replay.
+
+        A framework skips its evaluations there, by which a callback may set the rates. So only those count that are
+        functions of the step.
+        """
         now: Record = {"rates": list_rates(optimizer), "counts": [self._start.get("loaded")]}
         if self._controller.training.is_run_by_trainer:
             of_steps = [one for one in _unique(self._schedulers.values()) if isinstance(one, LambdaLR)]

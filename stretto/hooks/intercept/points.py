@@ -99,6 +99,8 @@ BEFORE_UPDATE = Event(
 # It follows if the optimizer has never made a step.
 FIRST_UPDATE = Event(order=[Feature.VARIABLES, Feature.FIRST_STEPS, Feature.RESUME])
 BEFORE_CLOSURE = Event(order=[Feature.RECORDING])  # Follows if the step has a closure.
+# The loop has passed floats to a function of its weights.
+WEIGHT_FACTORS = Event(order=[Feature.FIRST_STEPS])
 STEP_END = Event(
     order=[
         Feature.LOSS_WEIGHTS,

@@ -29,7 +29,7 @@ from ..shared.torch_internals import (
     remove_function_mode,
     without_subclasses,
 )
-from .kept import OUTPUTS, SAMPLES, KeptTensors
+from .kept import OUTPUTS, SAMPLES, WEIGHTS, KeptTensors
 from .mode import Mode
 
 _KEEPS_VALUES: Final = frozenset(("requires_grad_", "detach_", "share_memory_"))
@@ -181,14 +181,21 @@ class LoopCalls(TorchFunctionMode):
         result = func(*args, **kwargs)
         with without_subclasses():
             self._kept.on_write(name, args, list_tensors((args, kwargs)), targets)
+            self._tell_factors(name, args, kwargs, targets)
         return result
 
     def _on_call(self, name: str, args: Any, kwargs: Any, results: list[Tensor]) -> None:
         inputs = list_tensors(args[0] if name == "__deepcopy__" else (args, kwargs))  # (its memo has the result)
         with without_subclasses():
             self._kept.on_call(name, args, inputs, results)
+            self._tell_factors(name, args, kwargs, results)
             if self.on_copy is not None:
                 self.on_copy(inputs, results)
+
+    def _tell_factors(self, name: str, args: Any, kwargs: Any, results: list[Tensor]) -> None:
+        factors = [x for x in (*args, *kwargs.values()) if isinstance(x, float)]
+        if factors and results and self._kept.find_origin(results[0]) & (WEIGHTS | OUTPUTS | SAMPLES) == WEIGHTS:
+            points.WEIGHT_FACTORS.fire(name, factors)
 
 
 def _list_targets(func: Any, name: str, args: Any, kwargs: Any) -> list[Tensor]:
