@@ -193,6 +193,69 @@ def test_files_that_the_script_lets_other_programs_write_or_updates_in_place_are
     assert is_as_alone(training) and "begins again" not in training.said
 
 
+@pytest.mark.parametrize("stop", [Stop(0.45, "power cut"), Stop(0.6, takes_disk=True)], ids=["kept", "lost"])
+def test_copied_folders_marks_and_models_in_the_folder_of_a_tracker_are_as_alone(jobs, stop):
+    source = """
+        import shutil, subprocess
+        torch.manual_seed(0)
+        os.makedirs("last")
+        os.makedirs(tracked := f"wandb/run-{time.time_ns()}/files")
+        scale = [1]
+        for step, _ in make_steps(model := nn.Linear(4, 1), data=lambda: torch.randn(8, 4) * scale[0]):
+            if step % 5 == 0:
+                torch.save(model.state_dict(), "last/model.pt")
+            if step in (10, 15):
+                os.system("rm -rf best && cp -r last best")
+                torch.save(model.state_dict(), f"{tracked}/best.pt")
+            if step == 20:
+                subprocess.Popen(["cp", "last/model.pt", "early.pt"]).wait()
+            if step >= 15 and not os.path.exists("is-warm"):
+                Path("is-warm").touch()
+                scale[0] = 5
+        shutil.copy(f"{tracked}/best.pt", "tracked.pt")
+        shutil.rmtree("wandb")
+    """
+    training = jobs(source=source, has_output=False)
+    training.finish(stop)
+    assert is_as_alone(training) and "begins again" not in training.said
+
+
+def test_a_replay_fills_a_cache_of_samples_with_the_true_ones(jobs):
+    source = """
+        class Samples(torch.utils.data.Dataset):
+            def __len__(self):
+                return 80
+
+            def __getitem__(self, index):
+                if not os.path.exists(path := f".cache/{index}.pt"):
+                    torch.save(torch.arange(4.0).sin() * index, path)
+                return torch.load(path), "a text, for which a replay loads"
+
+        os.makedirs(".cache", exist_ok=True)
+        torch.manual_seed(0)
+        loader = torch.utils.data.DataLoader(Samples(), 8, shuffle=True)
+        batches = (x for _ in range(6) for x, _ in loader)
+        list(make_steps(nn.Linear(4, 1), data=batches.__next__))
+    """
+    training = jobs(source=source, has_output=False)
+    training.finish(Stop(0.55, takes_disk=True))
+    assert is_as_alone(training) and "begins again" not in training.said
+
+
+def test_a_script_whose_model_was_lost_with_its_cache_is_trained_again(jobs):
+    source = """
+        os.makedirs(".cache", exist_ok=True)
+        torch.manual_seed(0)
+        for step, _ in make_steps(model := nn.Linear(4, 1)):
+            if step == 15:
+                torch.save(model.state_dict(), ".cache/best.pt")
+        torch.save(torch.load(".cache/best.pt"), "best.pt")
+    """
+    training = jobs(source=source, has_output=False)
+    training.finish(Stop(0.6, takes_disk=True))
+    assert is_as_alone(training) and "begins again" in training.said
+
+
 def test_hidden_files_stay_on_a_volume_that_outlasts_its_container(jobs, monkeypatch, tmp_path):
     monkeypatch.setattr("stretto.hooks.files.rewind._find_disk", lambda path: "volume" in path.parts)
     (log := tmp_path / "volume/logs/log.txt").parent.mkdir(parents=True)

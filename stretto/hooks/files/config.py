@@ -9,6 +9,8 @@ from ..encoding import Message
 
 CACHES: Final = (".cache", "__pycache__", ".triton", "torchinductor_", ".stretto-")
 """How the names begin of files and folders that hold no results."""
+TRACKERS: Final = frozenset(("wandb", "mlruns"))
+"""The folders of experiment trackers."""
 SYSTEM_FOLDERS: Final = ("/dev/", "/proc/", "/sys/")
 
 

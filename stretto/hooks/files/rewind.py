@@ -25,6 +25,7 @@ from typing import Any, Final, NamedTuple
 
 from ..shared.checkpoints import is_checkpoint_name
 from ..shared.saved_files import MAX_SETTINGS_BYTES, sample_digest
+from .config import TRACKERS
 from .journal import OUTPUT, Journal, Written
 from .logs import LogEnd
 from .saved_versions import SavedFile, VersionFinder, begin_keeping, drop, is_wrong, mark_wrong
@@ -436,7 +437,7 @@ class _Names:
             if here in replayed or not one.is_new:
                 self._unpaired.pop(here, None)
                 continue
-            keys = _list_likenesses(here, one)[: 1 + one.is_of_training]
+            keys = _list_likenesses(here, one)[: None if one.is_of_training else 1]
             if (other := next(filter(None, (self._pop_alike(path, key) for key in keys)), None)) is not None:
                 self.moved[path] = other
 
@@ -444,7 +445,8 @@ class _Names:
         others = self._alike.get(key)
         while others:
             other = others.popleft()
-            if path.with_name(other.name) not in self._saved and other in self._unpaired:
+            namesake = other if other.name == path.name else path.with_name(other.name)
+            if namesake not in self._saved and other in self._unpaired:
                 del self._unpaired[other]
                 return other
         return None
@@ -457,9 +459,13 @@ class _Names:
 
 
 def _list_likenesses(path: Path, one: Written) -> list[tuple[object, ...]]:
-    """Return what a path has in common with that of another start: its name without numbers, or at least its type."""
+    """Return what a path has in common with that of another start: its name without numbers, or at least its type.
+
+    In the folder of a tracker's run, which the journal does not follow, it has the same name.
+    """
     place = path.parent, one.is_folder, one.step
-    return [(*place, "name", mask(path.name)), (*place, "suffix", path.suffix)]
+    found: list[tuple[object, ...]] = [(*place, "name", mask(path.name)), (*place, "suffix", path.suffix)]
+    return found + [(one.step, path.name, len(path.parts))] * (not TRACKERS.isdisjoint(path.parts))
 
 
 def _find_renamed(saved: Mapping[Path, SavedFile], present: Collection[Path]) -> dict[Path, Path]:

@@ -8,7 +8,7 @@ import stat
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -21,19 +21,23 @@ from ..shared.errors import UsageError
 from ..shared.features import Feature
 from ..shared.import_watch import when_imported
 from ..shared.saved_files import MAX_SETTINGS_BYTES, checksum_of_source
-from .config import CACHES, SYSTEM_FOLDERS
+from .config import CACHES, SYSTEM_FOLDERS, TRACKERS
 from .journal import Journal, Written
 from .saved_versions import keep_for_saves
 from .undo_log import ARCHIVE, copy_file, detach, link_or_copy, list_open_files, resolve, walk_files
 
 _MAX_READS: Final = 500
 """A script that reads more small files before its first step reads samples."""
-_TRACKERS: Final = {"wandb", "mlruns", ".git", ARCHIVE}
+_ARCHIVES: Final = {".git", ARCHIVE}
+_MODELS: Final = (".pt", ".pth", ".ckpt", ".safetensors")
+"""A script may save these in the folder of a tracker, and load them again."""
 _LOCKS_AND_DATABASES: Final = (".lock", ".db", ".sqlite", ".sqlite3", ".db-journal", ".db-wal", ".db-shm")
 _INSTALLED: Final = (os.path.dirname(os.__file__), str(Path(__file__).resolve().parents[2]))
 _EVENT_WRITERS: Final = ("tensorboard.summary.writer.event_file_writer", "tensorboardX.event_file_writer")
 _FLAGS: Final = ("is_of_training", "is_stream", "is_appended", "is_shared", "is_removed")
 _STANDARD_OUTPUTS: Final = (1, 2)
+_TICK_SECONDS: Final = 0.02
+"""The times of files come from a coarse clock."""
 
 _Change = Literal["replaces", "truncates", "updates"]
 """Whether a path gets another file, or the same file gets a new content, or a part of that."""
@@ -105,6 +109,8 @@ class FileWatch:
         match event, arguments:
             case "open", (name, _, flags) if flags & (os.O_TRUNC | os.O_APPEND | os.O_EXCL):
                 self.before_write(name, appends=not flags & os.O_TRUNC and bool(flags & os.O_APPEND))
+            case "open", (name, _, flags) if flags & os.O_CREAT and not os.path.lexists(name):  # (as in touch())
+                self.before_write(name)
             case "open", (name, _, flags) if not self.step and self._reads < _MAX_READS and not flags & os.O_CREAT:
                 self._on_read(name, is_module=False)
             case "exec", (code,):
@@ -132,14 +138,35 @@ class FileWatch:
         before = {path: _stamp(path) for path in paths if self.counts(path)}
         for path in before:
             self._before_program(path, appends=paths[path])
+        begun = time.time() - _TICK_SECONDS
         try:
             yield
         finally:
             for path, stamp in before.items():
-                if (now := _stamp(path)) != stamp:
+                if os.path.isdir(path) and not os.path.islink(path):
+                    self._after_program_in(path, begun, is_new=stamp is None)
+                elif (now := _stamp(path)) != stamp:
                     self._note(path, None, is_new=stamp is None, is_removed=now is None, is_stream=paths[path])
                 if paths[path]:
                     self._note_end(path)
+
+    def list_written_in(self, folders: Collection[Path]) -> list[Path]:
+        """Return the files that the command has written below these paths, apart from logs."""
+        with self.paused():
+            self.journal.refresh()
+        tops = tuple(os.path.join(path, "") for path in folders if os.path.isdir(path))
+        written = self.journal.written.copy().items() if tops else ()
+        return [path for path, one in written if str(path).startswith(tops) and not (one.is_folder or one.is_stream)]
+
+    def _after_program_in(self, folder: Path, begun: float, *, is_new: bool) -> None:
+        """Note a folder that a program has filled during the training. One with older files may be of other jobs."""
+        with suppress(OSError):
+            if not self.step or not (is_new or all(path.lstat().st_ctime >= begun for path in walk_files(folder))):
+                return
+            for inner, _, _ in os.walk(folder) if is_new else ():
+                self._note(Path(inner), None, is_new=True, is_folder=True)
+            for path in walk_files(folder):
+                self._note(path, None, is_new=True)
 
     def _before_program(self, path: Path, *, appends: bool) -> None:
         with self.paused():
@@ -166,7 +193,8 @@ class FileWatch:
         """Return whether a path may have a result. Caches and trackers have rules of their own."""
         is_inside = self.journal.is_in_project(path)
         parts = Path(self.journal.name_of(path)).parts
-        if any(part.startswith(CACHES if is_inside else (*CACHES, ".")) or part in _TRACKERS for part in parts):
+        others = _ARCHIVES if path.suffix in _MODELS else _ARCHIVES | TRACKERS
+        if any(part.startswith(CACHES if is_inside else (*CACHES, ".")) or part in others for part in parts):
             return False
         is_private = self._config.private and path.is_relative_to(self._config.private)
         is_special = not is_inside and str(path).startswith(SYSTEM_FOLDERS)
@@ -197,7 +225,8 @@ class FileWatch:
         if journal.is_rewound and (other := journal.find_other_run(path)) is not None:
             self._spare_other_run(other)
         found = _find_status(path)
-        if found is not None and not (stat.S_ISREG(found.st_mode) or stat.S_ISLNK(found.st_mode)):
+        is_new_folder = change is None and known.get("is_folder")
+        if found is not None and not (stat.S_ISREG(found.st_mode) or stat.S_ISLNK(found.st_mode) or is_new_folder):
             return
         # What a loader writes is a cache, whenever it does.
         new = Written(found is None, step=self.step, is_of_training=self.step > 0 and not self.is_loading)

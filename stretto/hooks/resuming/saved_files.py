@@ -7,13 +7,13 @@ import math
 import os
 import re
 from collections.abc import Callable, Collection
-from contextlib import suppress
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from pathlib import Path
 from typing import Any, Final
 
 from ..files.processes import CommandProcess
 from ..files.programs import find_named_files
-from ..files.saved_versions import is_wrong
+from ..files.saved_versions import is_wrong, mark_wrong
 from ..intercept import points
 from ..intercept.patch import Function, replace
 from ..shared import attachments
@@ -38,6 +38,9 @@ class SavedFiles:
         self._is_inventing = is_inventing
         self._fail = fail
         self._placeholders: dict[str, Path] = {}
+        self._invented: set[Path] = set()
+        """What the replay has saved where no save has files, as in a cache."""
+        self._programs: dict[Any, ExitStack] = {}
         self._has_wrong_files = False
         self._pid = os.getpid()
         self._awaits_files = self._watch.journal.is_rewound
@@ -48,6 +51,8 @@ class SavedFiles:
         points.COMPILED_WRITE.set(Feature.JOURNAL, self._write)
         points.SCRIPTED_SAVE.set(Feature.JOURNAL, self._write)
         points.PROGRAM.set(Feature.JOURNAL, self._run_program)
+        points.PROGRAM_START.set(Feature.JOURNAL, self._start_program)
+        points.PROGRAM_END.set(Feature.JOURNAL, self._wait_for_program)
         when_imported(
             "cv2", lambda module: replace(module, "imwrite", self._write) if hasattr(module, "imwrite") else None
         )
@@ -73,23 +78,47 @@ class SavedFiles:
         return os.path.exists(name) and Path(os.path.realpath(name)) not in self._watch.journal.written
 
     def _run_program(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
-        command = args[0] if args else kwargs.get("args", kwargs.get("command"))
-        if self._watch.is_paused or not isinstance(command, (str, bytes, os.PathLike, list, tuple)):
-            return proceed(*args, **kwargs)
-        paths = find_named_files(command, kwargs.get("cwd"))
-        for path in paths:
-            self._before_read(path)
-        with self._watch.following(paths):
+        with self._following(args, kwargs):
             return proceed(*args, **kwargs)
 
-    def describe(self) -> dict[str, Any]:
+    def _start_program(self, proceed: Function, program: Any, /, *args: Any, **kwargs: Any) -> None:
+        """Before the first step, it may be a launcher that starts the training."""
+        with ExitStack() as following:
+            if self._watch.step:
+                following.enter_context(self._following(args, kwargs))
+            proceed(program, *args, **kwargs)
+            if self._watch.step:
+                self._programs[program] = following.pop_all()
+
+    def _wait_for_program(self, proceed: Function, program: Any, /, *args: Any, **kwargs: Any) -> Any:
+        code = proceed(program, *args, **kwargs)
+        self._programs.pop(program, ExitStack()).close()
+        return code
+
+    def _flush(self) -> None:
+        """The script need not wait for its programs."""
+        for program in [one for one in self._programs.copy() if one.poll() is not None]:
+            program.wait()
         self._watch.flush()
+
+    def _following(self, args: Any, kwargs: Any) -> AbstractContextManager[None]:
+        command = args[0] if args else kwargs.get("args", kwargs.get("command"))
+        if self._watch.is_paused or not isinstance(command, (str, bytes, os.PathLike, list, tuple)):
+            return nullcontext()
+        paths = find_named_files(command, kwargs.get("cwd"))
+        paths = dict.fromkeys(self._watch.list_written_in(paths), False) | paths
+        for path in paths:
+            self._before_read(path)
+        return self._watch.following(paths)
+
+    def describe(self) -> dict[str, Any]:
+        self._flush()
         with self._watch.paused():
             return self._process.files.describe()
 
     def attach(self) -> None:
         """Add the files to the next save."""
-        self._watch.flush()
+        self._flush()
         with self._watch.paused():
             self._process.attachments.write(attachments.FILES, self._process.files.describe_save())
 
@@ -98,9 +127,14 @@ class SavedFiles:
     def _save(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
         """The script needs a file that it can rename, delete and load. One for all epochs will do."""
         target = args[1] if args[1:] else kwargs.get("f", kwargs.get("filename"))
-        if not (self._is_inventing() and isinstance(target, (str, os.PathLike))):
+        is_of_loader = self._watch.is_loading or os.getpid() != self._watch.pid  # (its samples are the true ones)
+        if is_of_loader or not (self._is_inventing() and isinstance(target, (str, os.PathLike))):
             return proceed(*args, **kwargs)
         path = Path(os.path.realpath(target))
+        if not self._watch.counts(path) and (is_wrong(path) or not path.exists()):
+            proceed(*args, **kwargs)
+            self._invented.add(path)
+            return mark_wrong(path)
         if path.is_file() and path.stat().st_size:
             return None
         kind = re.sub(r"\d+", "", str(path))
@@ -118,7 +152,7 @@ class SavedFiles:
 
     def restore(self, is_first_rank: bool, wait_for_ranks: Callable[[], object]) -> None:
         """Give the script the files of the save. All ranks call it."""
-        self._watch.flush()
+        self._flush()
         wait_for_ranks()
         if is_first_rank and self._watch.journal.is_rewound:
             self._restore()
@@ -152,7 +186,7 @@ class SavedFiles:
 
     def _list_wrong(self) -> list[Path]:
         with self._watch.paused():
-            return self._process.files.list_wrong()
+            return [*self._process.files.list_wrong(), *filter(is_wrong, self._invented)]
 
     def _follow_wrong_files(self) -> None:
         self._has_wrong_files = bool(self._list_wrong())
@@ -171,13 +205,19 @@ class SavedFiles:
     def _before_read(self, name: object) -> None:
         is_watched = self._has_wrong_files and not self._watch.is_paused
         if is_watched and isinstance(name, (str, bytes, os.PathLike)) and is_wrong(path := Path(os.fsdecode(name))):
-            self._fail(f"the script uses {_name([path])}, which cannot be restored")
+            self._fail_without_file(f"the script uses {_name([path])}, which cannot be restored")
 
     def _on_exit(self) -> None:
         """A script that has failed starts again from its save."""
         is_over = self._has_wrong_files and os.getpid() == self._pid and not self._process.has_failed
         if is_over and (wrong := self._list_wrong()):
-            self._fail(f"{_name(wrong)} cannot be restored, and the script has not written that again")
+            self._fail_without_file(f"{_name(wrong)} cannot be restored, and the script has not written that again")
+
+    def _fail_without_file(self, reason: str) -> None:
+        """Nothing hides a cache from the next start."""
+        for path in filter(is_wrong, self._invented):
+            path.unlink(missing_ok=True)
+        self._fail(reason)
 
 
 def _name(paths: Collection[Path]) -> str:
