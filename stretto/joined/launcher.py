@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from stretto.core.decoding import decode_json
 from stretto.errors import ScriptFailed, UsageError
 from stretto.hooks.files.versions import remove_hidden_folders
-from stretto.hooks.shared.environment import describe_variables
+from stretto.hooks.shared.environment import describe_variables, find_changed
 from stretto.joined.backup import buckets
 from stretto.joined.launch import SHARED_PATHS_VARIABLE, Launch
 from stretto.joined.saved.header import read_header
@@ -193,6 +193,22 @@ def check_unambiguous(unfinished: Sequence[Run], command: tuple[str, ...]) -> No
         raise UsageError(
             f"--resume: the last run is {unfinished[0].display_name}, but this is the command of "
             f"{same.display_name}; name one of them with --resume-from"
+        )
+
+
+def find_changed_variables(before: Launch) -> set[str]:
+    """Return those in which this job differs from a run's first one, whether or not the script reads them."""
+    return find_changed(before.variables, describe_variables(os.environ, before.options.seed))
+
+
+def check_own_variables(unfinished: Mapping[str, Launch]) -> None:
+    """Refuse to resume the first of these runs of a sweep with the variables of another one."""
+    changed = {name: find_changed_variables(launch) for name, launch in unfinished.items()}
+    last = next(iter(changed), "")
+    for name in (name for name in changed if changed[name] < changed[last]):
+        raise UsageError(
+            f"--resume: the last run is {last}, but this job has the {min(changed[last] - changed[name])} of {name}; "
+            "name one of them with --resume-from"
         )
 
 

@@ -26,7 +26,7 @@ from stretto.core.decoding import decode_json
 from stretto.errors import UsageError
 from stretto.joined.backup.reporting import AT_HOME
 from stretto.joined.launch import Launch
-from stretto.joined.launcher import continuing, describe_stop, is_same_training, say
+from stretto.joined.launcher import check_own_variables, continuing, describe_stop, is_same_training, say
 from stretto.joined.same_command import Choice, Former, OtherTraining, Save, wait_for_first_steps
 from stretto.joined.saved.header import read_header
 from stretto.launch.hosts.launcher import new_name
@@ -172,6 +172,7 @@ def _find_resumed(launch: Launch, part: str) -> Former:
         raise UsageError(
             f"--resume: --local has no unfinished run{named} of this command in this folder; leave the option out"
         )
+    check_own_variables({former.name: former.launch for _, former in found})
     if found[0][0].is_running:
         raise UsageError("--resume: this command is still running here; stop it first")
     return found[0][1]

@@ -6,7 +6,6 @@ is the same training (:mod:`stretto.hooks.identity`). If it is not, the command 
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -14,10 +13,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from stretto.hooks.shared.environment import describe_variables, find_changed
 from stretto.hooks.shared.first_steps import Mismatch
 from stretto.joined.launch import Launch
-from stretto.joined.launcher import say
+from stretto.joined.launcher import find_changed_variables, say
 from stretto.launch.hosts.run import Run, display_name_of
 from stretto.launch.hosts.script_files import changed_files
 
@@ -50,10 +48,6 @@ class Former:
     @property
     def display_name(self) -> str:
         return display_name_of(self.name, self.launch.resumes)
-
-    def find_changed_variables(self) -> set[str]:
-        """Return those in which this job differs from the run's first one, whether or not the script reads them."""
-        return find_changed(self.launch.variables, describe_variables(os.environ, self.launch.options.seed))
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -132,7 +126,7 @@ class Choice:
     def _is_other_training(self, former: Former) -> bool:
         """The variables that have ruled out one run of a sweep also rule out the others in which they differ."""
         rejected = self.launch.rejected
-        changed = former.find_changed_variables()
+        changed = find_changed_variables(former.launch)
         return former.launch.options.seed in rejected or any(map(changed.issuperset, rejected.values()))
 
     def _leave(self, runs: Iterable[Former]) -> None:
@@ -142,7 +136,7 @@ class Choice:
 
 def _rank(found: tuple[Former, Save]) -> tuple[int, bool, Save]:
     former, save = found
-    return -len(former.find_changed_variables()), former.is_from_here, save
+    return -len(find_changed_variables(former.launch)), former.is_from_here, save
 
 
 def _describe_new_run(former: Former, fate: str, save: Save) -> str:
@@ -176,5 +170,5 @@ def wait_while(is_busy: Callable[[], bool], notice: str) -> None:
 
 def wait_for_first_steps(former: Former, is_starting: Callable[[], bool]) -> None:
     """Another job of a sweep may have taken this job's run, and is going to find that it is not its own."""
-    if not former.find_changed_variables():
+    if not find_changed_variables(former.launch):
         wait_while(is_starting, f"waiting to see whether the job that has taken {former.display_name} continues it")

@@ -201,6 +201,15 @@ def test_a_job_first_tries_the_run_that_began_with_its_own_variables(job, moves,
         assert job(moves=moves).resumes == (f"run-{fold}",)
 
 
+def test_a_resume_does_not_give_the_run_of_one_fold_to_another(job, join, monkeypatch):
+    for fold in "01":
+        monkeypatch.setenv("FOLD", fold)
+        job(code=130)
+    monkeypatch.setenv("FOLD", "0")
+    assert "the FOLD of run-0" in join("--resume -- sh train.py", is_refused=True)
+    assert "run-0 continues" in job("--resume-from=run-0", code=130).said
+
+
 @pytest.mark.parametrize(("old", "new"), [("a", "b"), ("a,b", "c,d")])
 def test_new_hosts_continue_from_the_backup_of_the_launcher(join, old, new):
     join(f"--hosts={old} -- sh")

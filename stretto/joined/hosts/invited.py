@@ -33,6 +33,7 @@ from stretto.joined.launch import Launch
 from stretto.joined.launcher import (
     changes_division,
     check_options,
+    check_own_variables,
     check_unambiguous,
     check_unchanged,
     continuing,
@@ -241,9 +242,17 @@ def _claim_former_place(request: Request, claims: ExitStack) -> _Place | None:
         if claims.enter_context(place.folder.lock("terminal")) is not None:
             if request.resumes:
                 earlier = [one.run for one in places[at + 1 :] if one.folder.has_saved_state]
-                check_unambiguous([place.run, *earlier], request.launch.command)
+                _check_resumed([place.run, *earlier], request.launch.command)
             return place
     return None
+
+
+def _check_resumed(runs: Sequence[Run], command: tuple[str, ...]) -> None:
+    """Refuse to resume the first of these runs if the user seems to mean another one."""
+    check_unambiguous(runs, command)
+    continued = {name for run in runs for name in run.job.resumes}
+    last = (run for run in runs if run.job.command == command and run.name not in continued and is_unfinished(run))
+    check_own_variables({run.display_name: launch_of(run) for run in last})
 
 
 def _former_places(request: Request) -> Iterator[_Place]:
