@@ -129,6 +129,20 @@ def test_old_checkpoints_that_the_user_has_deleted_are_not_missed(script):
     assert not script.restart(save) and not Path("epoch-0.pt").exists()
 
 
+def test_changed_files_with_the_same_name_are_each_kept(script):
+    names = ("a/table.csv", "b/table.csv")
+    for name in names:
+        Path(name).parent.mkdir()
+        script.write(name, b"own")
+    save = script.files.describe_save()
+    later = time.time() + 60
+    for name in names:
+        Path(name).write_text(name)
+        os.utime(name, (later, later))
+    copies = script.files.hide(save["files"], save["time"], ())
+    assert {copy.read_text() for copy in copies.values()} == set(names)
+
+
 def test_a_file_that_a_thread_was_writing_at_the_save_is_not_taken_for_whole(script):
     script.watch.before_write("last.pt")
     with open("last.pt", "wb", buffering=0) as file:

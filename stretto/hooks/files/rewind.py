@@ -130,7 +130,7 @@ class RunFiles:
         """
         journal = self._journal
         journal.refresh()
-        copies = {path: self._archive(path, _copy) for path in self._list_changed_by_others()}
+        copies = {path: self._archive(path, path, _copy) for path in self._list_changed_by_others()}
         for former, path in () if journal.written else _find_renamed(self._read(described), added).items():
             journal.add("renamed", former, str(path))
         journal.refresh()
@@ -391,7 +391,7 @@ class RunFiles:
         journal = self._journal
         for path, place in self._list_hidden().items():
             if self._is_shared(path) or (path in in_use and path not in journal.written):
-                self._archive(place)
+                self._archive(place, path)
             elif path in journal.written:
                 move_file(place, self._later / path.relative_to("/"))
         for path, one in sorted(journal.written.items(), reverse=True):
@@ -399,11 +399,13 @@ class RunFiles:
                 with suppress(OSError):
                     self._place_of(path).rmdir()
 
-    def _archive(self, file: Path, transfer: Callable[[Path, Path], None] = move_file) -> Path:
-        """The output itself must stay as the script has it."""
+    def _archive(self, file: Path, path: Path, transfer: Callable[[Path, Path], None] = move_file) -> Path:
+        """Keep a file that has had this path. The output itself must stay as the script has it."""
+        home = self._journal.folder.parent
+        name = path.relative_to(home if path.is_relative_to(home) else "/")
         moment = time.strftime("%Y%m%d-%H%M%S", time.localtime(file.lstat().st_mtime))
-        make_archive(self._journal.folder.parent / ARCHIVE)
-        transfer(file, target := self._journal.folder.parent / ARCHIVE / moment / file.name)
+        make_archive(home / ARCHIVE)
+        transfer(file, target := home / ARCHIVE / moment / name)
         return target
 
     def _drop_repeated(self, describe: Callable[[str], str] = str) -> None:
@@ -417,7 +419,7 @@ class RunFiles:
         self.put_back()
         self._drop_repeated(mask)
         for file in list(walk_files(self._later)):
-            self._archive(file)
+            self._archive(file, "/" / file.relative_to(self._later))
         shutil.rmtree(self._journal.folder, ignore_errors=True)
 
 
