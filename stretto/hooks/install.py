@@ -101,14 +101,23 @@ def install() -> None:
     resumption = None if process is None else Resumption(rank, data, modules, process, variables)
     _install_features(rank, data, modules, settings, variables, resumption)
     if settings.first_steps is not None:
-        number = 0 if process is None else process.number
-        FirstStepsCheck(rank, data, settings, number, lambda: resumption is not None and resumption.is_exact).install()
+        _check_first_steps(rank, data, settings, process, resumption)
     points.PLATEAU_STEP.set(Feature.SCHEDULES, PlateauMetrics(data.controller, rank.leader).step)
     if settings.undo_log is not None:
         guard_files(guard_for(settings.undo_log), data, lambda: rank.past)
     frameworks.install(rank, data, settings, _say)
     for point in (points.CLIP_VALUE, points.SCALER_UPDATE, points.EVAL, points.STATE_DICT, points.SAVE, points.LOAD):
         point.patch()  # A script may keep a reference before these have a handler.
+
+
+def _check_first_steps(
+    rank: Rank, data: RankData, settings: Settings, process: CommandProcess | None, resumption: Resumption | None
+) -> None:
+    number = 0 if process is None else process.number
+    check = FirstStepsCheck(rank, data, settings, number, lambda: resumption is not None and resumption.is_exact)
+    check.install()
+    if process is not None:
+        process.watch.on_other_run = check.on_other_run
 
 
 def _for_later_process(settings: Settings, process: CommandProcess) -> Settings:

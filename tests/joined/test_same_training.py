@@ -138,6 +138,19 @@ def test_two_interrupted_folds_each_continue_their_own_save_and_get_their_own_fi
     assert has_output_of_script_alone(training)
 
 
+def test_a_sweep_that_begins_again_with_a_finished_fold_leaves_the_save_of_the_next_one(jobs, monkeypatch):
+    training = jobs(source=FOLDS)
+    training.run()
+    monkeypatch.setenv("FOLD", "1")
+    run_alone(training)
+    training.run(Stop(0.6))
+    for fold, line in (("0", OTHER), ("1", REPLAYS)):
+        monkeypatch.setenv("FOLD", fold)
+        code, said = say_last(training)
+        assert code == 0 and line in said and "begins again" not in said
+    assert has_output_of_script_alone(training)
+
+
 def test_another_data_file_of_any_size_is_another_training(jobs, tmp_path):
     torch.save(torch.randn(200_000, 4), tmp_path / "data.pt")
     source = f"data = torch.load({str(tmp_path / 'data.pt')!r})\ntorch.manual_seed(0)\n"

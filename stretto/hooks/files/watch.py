@@ -50,6 +50,7 @@ class FileWatch:
         step: the steps that this process has made.
         pid: that of the process which has made them, and not that of a data worker.
         is_loading: whether a loader is preparing a batch.
+        on_other_run: gets the path of another run that a replay is about to write. It may end the script.
     """
 
     def __init__(self, journal: Journal) -> None:
@@ -57,6 +58,7 @@ class FileWatch:
         self.step = 0
         self.pid = os.getpid()
         self.is_loading = False
+        self.on_other_run: Callable[[Path], None] = lambda _: None
         self._config = journal.config
         self._read: set[str] = set()
         self._reads = 0
@@ -243,6 +245,7 @@ class FileWatch:
 
     def _spare_other_run(self, path: Path) -> None:
         """End the script before it writes there."""
+        self.on_other_run(path)
         remedy = "Move that away until this run has finished, and repeat" if self.journal.keeps_folders else "Repeat"
         self.journal.keep_folders()
         raise UsageError(

@@ -209,6 +209,14 @@ class FirstStepsCheck:
         if own is None and not self._is_accepted:
             self._records.add(_START, now)
 
+    def on_other_run(self, path: Path) -> None:
+        """The script is about to write a path of another run. If what it has read differs, that may be its own."""
+        first = self._records.find(_START)
+        if first is None or self._config.accepts_changes:
+            return
+        if changed := self._reads.find_changed(first["variables"], first["files"]):
+            self._records.end_script(Mismatch(f"it writes {os.path.relpath(path)!r}", changed))
+
     def _compare_starts(self, first: Record, now: Record) -> list[Finding]:
         """Unless it trains alone, a script finds the files of its run. It may have loaded weights from a new one."""
         findings = compare(first, now, self._find_random_fields)
