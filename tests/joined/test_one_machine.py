@@ -123,8 +123,9 @@ def trainer(model, data, crashes):
     Trainer(model, arguments, train_dataset=[{"x": x} for x in data], callbacks=[Crash()]).train()
 
 
-def lightning(model, data, crashes, keeps=False):
+def lightning(model, data, crashes, keeps=False, averages=False):
     from lightning import LightningModule, Trainer
+    from lightning.pytorch.callbacks import StochasticWeightAveraging
 
     best = {}
 
@@ -144,7 +145,8 @@ def lightning(model, data, crashes, keeps=False):
 
     (task := Task()).model = model
     quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
-    Trainer(max_epochs=4, accelerator="cpu", **quiet).fit(task, DataLoader(data, 8, shuffle=True))
+    callbacks = [StochasticWeightAveraging(0.001, swa_epoch_start=2)] if averages else []
+    Trainer(max_epochs=4, accelerator="cpu", callbacks=callbacks, **quiet).fit(task, DataLoader(data, 8, shuffle=True))
     return best
 
 
@@ -318,6 +320,11 @@ def test_a_loop_that_shuffles_by_itself_keeps_its_order(join):
 @pytest.mark.parametrize("step", [43, 58, 81])
 def test_a_restarted_script_does_not_find_its_own_checkpoint(join, step):
     compare(join, "by_hand", (step,), resumes=True)
+
+
+def test_stochastic_weight_averaging_of_lightning_outlasts_a_crash(join):
+    pytest.importorskip("lightning")
+    assert "begins again" not in compare(join, "lightning", (53,), "It matches", averages=True)
 
 
 def test_weights_that_a_hook_keeps_come_back(join):

@@ -16,7 +16,7 @@ from stretto.hooks.messages.leader import ENDING, STOP, Decision, TrainingHistor
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined.protocol import checks, events
-from stretto.joined.protocol.attendance import can_catch_up, find_first_step
+from stretto.joined.protocol.attendance import can_catch_up
 from stretto.joined.protocol.disk import Disk, Saved
 from stretto.joined.protocol.divisions import division_of, sync_mode_of
 from stretto.joined.protocol.gathering import gather
@@ -110,9 +110,8 @@ def restore_scripts(
     """
     has_state = script is None or disk.restore_optimizer(script, state.global_step) or not script.is_waiting
     if own is not None:
-        # A script that is far behind may not have the optimizers yet. It is served again before it is admitted.
-        due = find_first_step(state, state.global_step) if own.report.data.recipe.counts_steps else state.global_step
-        has_state = has_state or own.global_step < due
+        # A script that is behind may lack optimizers, groups or settings. It is served again before it is admitted.
+        has_state = has_state or own.global_step < state.global_step
     found = gather(group, (has_state, disk.history), tuple[bool, TrainingHistory | None]).values()
     histories = [history for _, history in found if history is not None]
     if script is not None and histories:

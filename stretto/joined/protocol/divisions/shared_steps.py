@@ -365,7 +365,7 @@ def _find_ready(state: RunState, statuses: Sequence[Status], plan: Plan, active:
         return [one for one in plan.participants if one.machine in active]
     max_lag = _NEAR * max(MIN_INTERVAL, plan.steps)
     earliest = max(global_step - max_lag, find_first_step(state, global_step))
-    if state.sharing.has_own_loop:
+    if state.sharing.has_own_loop or not active:
         # A script can take only the state of optimizers that it has. If no other trains, it must come all the way.
         since = (one.report.optimizers_since for one in plan.participants if one.machine in active)
         earliest = max(earliest, max(since, default=global_step))
