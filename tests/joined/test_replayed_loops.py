@@ -124,6 +124,12 @@ def test_what_a_loop_keeps_in_memory_outlives_the_restarts_of_both_scripts(resta
     assert CLAIM in ended.said and len(ended.saved(0)["kept"]) == len(ended.saved(1)["kept"])
 
 
+def test_a_best_model_in_memory_has_its_own_statistics_after_a_restart(restart):
+    ended = restart(twist="batch norm", keeps="copy", victims=(1,), failure_at=BEST_STEP)
+    assert_has_past(ended)
+    torch.testing.assert_close(ended.saved(1)["weights"], ended.saved(0)["weights"], rtol=0, atol=0)
+
+
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("twist", "cause"), [("other reads", "it reads other tensors"), ("large read", "a value that it reads was not")]

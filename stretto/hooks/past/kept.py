@@ -58,6 +58,7 @@ class Entry:
         labels: the first and the latest ones. ``x.cpu()`` may be ``x`` in one start, and a copy in the next.
         is_written: whether the loop has changed it in place.
         is_replayed: whether a replay has last written it, and it has got no saved values since.
+        is_trained: whether a model or an optimizer changes it, which the loop does not see.
     """
 
     tensor: Callable[[], Tensor | None]
@@ -66,6 +67,7 @@ class Entry:
     labels: list[tuple[_Calls, int]] = field(default_factory=list)
     is_written: bool = False
     is_replayed: bool = False
+    is_trained: bool = False
 
     @property
     def position(self) -> int:
@@ -148,6 +150,19 @@ class KeptTensors:
             entry = self._add_storage(x, storage, WEIGHTS if is_weight else OTHER)
         return entry.origin
 
+    def add_trained(self, tensors: Iterable[Tensor]) -> None:
+        """These count as weights. It would take too long to look for each small tensor in the model."""
+        for x in tensors:
+            if (storage := find_storage(x)) is not None:
+                entry = self._storages.get(id(storage)) or self._add_storage(x, storage, WEIGHTS)
+                entry.origin |= WEIGHTS
+                entry.is_trained = True
+                self._recorded.pop(id(x), None)
+
+    def is_trained(self, x: Tensor) -> bool:
+        entry = self._storages.get(id(find_storage(x)))
+        return entry is not None and entry.is_trained
+
     def forget_model(self) -> None:
         """The script may have made or replaced some of its tensors."""
         self._model = None
@@ -193,7 +208,7 @@ class KeptTensors:
 
     def on_call(self, name: str, args: Sequence[Any], inputs: list[Tensor], results: list[Tensor]) -> None:
         """A function has returned these tensors."""
-        origin = self._combine_origins(name, args, inputs)
+        origin = self._combine_origins(name, args, inputs) | (WEIGHTS if name == "grad" else 0)
         for x in results:
             label = self._count(name)
             if origin == RECORDED:

@@ -42,7 +42,7 @@ from .recorded_variables import RecordedVariables
 from .replay import WITH_GRADIENT, Replay
 from .saves import SavedModels
 from .skipping import Skipping
-from .stand_ins import StandIn
+from .stand_ins import StandIn, unmark
 from .step_calls import StepCalls
 
 _UPDATES: Final = 16
@@ -300,7 +300,8 @@ class LoopPast(Past):
     def awaits_unannounced_save(self) -> bool:
         return self._own.awaited is not None and self._own.awaited.description["is_unannounced"]
 
-    def adopt(self) -> None:
+    def adopt(self, of_modules: list[Tensor]) -> None:
+        unmark(of_modules)  # (a criterion computes its buffers from stand-ins)
         self._own.adopt(self._rank.own_state.tensors.fill)
 
     def arrive(self) -> None:

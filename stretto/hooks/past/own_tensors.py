@@ -50,6 +50,9 @@ class OwnTensors:
         self._state = LoopState(rank, variables, self._values)
         self.awaited: Received | None = None
         self._has_adopted = False
+        self._intervals = 0
+        """Those since the script has begun to train other tensors."""
+        self._trained_count = 0
         self._weights: list[tuple[Tensor, Tensor]] = []
         """The run's weights, once a replay has edited them."""
 
@@ -65,14 +68,27 @@ class OwnTensors:
     def _list_model_tensors(self) -> Iterator[Tensor]:
         for one in self._modules:
             yield from (*one.parameters.values(), *one.buffers.values())
+        yield from self._list_optimized()
+        yield from (p.grad for p in parameters_of(self._rank.optimizers) if p.grad is not None)
+
+    def _list_optimized(self) -> Iterator[Tensor]:
         for optimizer in self._rank.optimizers:
             yield from list_tensors(list(getattr(optimizer, "state", {}).values()))
-        for p in parameters_of(self._rank.optimizers):
-            yield from (p,) if p.grad is None else (p, p.grad)
+        yield from parameters_of(self._rank.optimizers)
 
     def begin_interval(self, position: int) -> None:
         self.kept.begin_interval(position)
         self.former.begin_interval(position)
+        self._intervals = self._intervals + 1 if self._trained_count == len(self._rank.trained_tensors) else 1
+        self._trained_count = len(self._rank.trained_tensors)
+        if self._intervals.bit_count() == 1:  # (ever more rarely)
+            self._find_trained()
+
+    @unrecorded
+    def _find_trained(self) -> None:
+        with without_subclasses():
+            buffers = [x for one in self._modules for key, x in one.buffers.items() if one.has_changed(key, x)]
+            self.kept.add_trained([*buffers, *self._list_optimized()])
 
     @unrecorded
     def _before_write(self, targets: list[Tensor]) -> None:

@@ -128,6 +128,8 @@ class Reads:
 
     def _follow_number(self, kind: str, x: Any) -> None:
         """A tracked one may have no value yet. Without one, a stand-in stays a stand-in."""
+        with without_subclasses():  # (the save has that, and the next step changes it)
+            x = None if type(x) is Tensor and self._kept.is_trained(x) else x
         if not self._mode.replays:
             self._record(kind, None if type(x) is Tracked else x)
             if type(x) is Tensor and self._recorder.keeps_numbers:

@@ -298,8 +298,7 @@ class OwnState:
             return
         if self.framework is not None and any(COPIED_AT in label for label in self.tensors.received):
             self._report(["the metric by which a callback has copied the weights"])
-        self.tensors.fill(self.list_module_tensors())
-        self.past.adopt()
+        self.past.adopt(self.tensors.fill(self.list_module_tensors()))
         if lacking := self.tensors.list_lacking():
             self._verdict.fail(LOST_STATE.format(_name_some(lacking)), spoils_gradients=True)
 

@@ -6,6 +6,8 @@ from collections.abc import Collection
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
+from torch import Tensor
+
 from ...messages.leader import RecordPiece
 
 
@@ -37,8 +39,8 @@ class Past:
         """Whether that place is an evaluation or a save inside an epoch."""
         return False
 
-    def adopt(self) -> None:
-        """The script is there. Give it that state."""
+    def adopt(self, of_modules: list[Tensor]) -> None:
+        """The script is there. Give it that state. ``of_modules`` have got their values already."""
 
     def arrive(self) -> None:
         """It has got all that has come, so its replay is over."""
