@@ -97,7 +97,9 @@ class LoopPast(Past):
         self._output = RepeatedOutput(mode)
         variables = RecordedVariables(mode, self._recorder, self._replay, watch)
         draws = data.shuffle.draws
-        self._calls = StepCalls(mode, rank, self._recorder, self._reads, self._skipping, draws, results, variables)
+        self._calls = StepCalls(
+            mode, rank, self._recorder, self._reads, self._skipping, draws, results, variables, own.gradients
+        )
         self._position = -1
         self._recorded_steps = 0
         self._replayed_from: int | None = None  # The step at which the present replay has begun.

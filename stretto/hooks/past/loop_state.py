@@ -21,8 +21,8 @@ from ..script.history.loop_tensors import OF_RANK
 from ..script.history.verdict import LOST_STATE, LOST_TENSOR
 from ..script.rank import Rank
 from ..shared.dtypes import byte_view, to_bytes
-from ..shared.parts import local_part
-from ..shared.torch_internals import has_storage, without_subclasses
+from ..shared.torch_internals import without_subclasses
+from .gradient_state import GradientState
 from .kept import LARGE
 from .kept_values import KeptValues
 
@@ -39,38 +39,32 @@ class Received:
 class LoopState:
     """Packs the state of one rank into tensors of bytes, and gives it to the script again."""
 
-    def __init__(self, rank: Rank, variables: Variables, kept: KeptValues) -> None:
+    def __init__(self, rank: Rank, variables: Variables, kept: KeptValues, gradients: GradientState) -> None:
         self._rank = rank
         self._variables = variables
         self._kept = kept
+        self._gradients = gradients
 
     def pack(self, reads: Any, *, has_gradients: bool) -> dict[str, Tensor]:
-        """Return the state by name. ``has_gradients`` says whether the loop still needs those of its last step."""
+        """Return the state by name. ``has_gradients`` says whether the loop still needs those that it has."""
         rank = self._rank
         pieces: list[Tensor] = []
         with without_subclasses():
             variables = write_value(self._variables.describe(), rank.own_state.roots, pieces).text
             tensors, common = self._kept.describe(pieces)
-            gradients = self._list_gradients(pieces) if has_gradients else {}
+            gradients = self._gradients.list_gradients(pieces) if has_gradients else {}
             description = {
                 "variables": variables,
                 "copies": self._variables.describe_copies(),
                 "tensors": tensors,
                 "gradients": gradients,
+                "scalers": self._gradients.describe_scalers(),
                 "reads": reads,
                 "is_unannounced": rank.saves is not None and rank.saves.is_syncing,
                 "sizes": [x.nbytes for x in pieces],
             }
             parts = _join_pieces(description, pieces)
         return common | {f"{OF_RANK}{rank.number} {name}": x for name, x in parts.items()}
-
-    def _list_gradients(self, pieces: list[Tensor]) -> dict[str, int]:
-        found = {}
-        for name, p in self._rank.trained_tensors.items():
-            if p.grad is not None and has_storage(part := local_part(p.grad)):
-                found[name] = len(pieces)
-                pieces.append(part)
-        return found
 
     def unpack(self, received: Mapping[str, Tensor]) -> Received | None:
         """Return this rank's state, or else that of the first rank; None if a save has none."""
@@ -93,16 +87,9 @@ class LoopState:
             if lacking := self._variables.adopt(variables):
                 verdict.fail(LOST_STATE.format(", ".join(lacking[:3])), spoils_gradients=True)
             self._kept.trust(self._variables.list_tensors())
-            self._adopt_gradients(description["gradients"], state.pieces)
+            self._gradients.adopt_gradients(description["gradients"], state.pieces)
             if not self._kept.adopt(description["tensors"], state.pieces, state.common):
                 verdict.fail(LOST_TENSOR, spoils_gradients=True)
-
-    def _adopt_gradients(self, indices: Mapping[str, int], pieces: Sequence[Tensor]) -> None:
-        for name, p in self._rank.trained_tensors.items():
-            if name in indices:
-                p.grad = torch.empty_like(p)
-                part = local_part(p.grad)
-                part.copy_(pieces[indices[name]].clone().view(part.dtype).view(part.shape))
 
 
 def _join_pieces(description: dict[str, Any], pieces: Sequence[Tensor]) -> dict[str, Tensor]:

@@ -19,6 +19,7 @@ from ..shared.torch_internals import without_subclasses
 from ..shared.unrecorded import unrecorded
 from ..step.controller import StepController
 from .former_saves import FormerNames
+from .gradient_state import GradientState
 from .kept import OUTPUTS, WEIGHTS, KeptTensors, identify_storages
 from .kept_values import KeptValues
 from .loop_state import LoopState, Received
@@ -47,7 +48,8 @@ class OwnTensors:
         variables.is_written = self.kept.is_written
         self.former = FormerNames()
         self._values = KeptValues(self.kept, self._list_model, controller.training)
-        self._state = LoopState(rank, variables, self._values)
+        self.gradients = GradientState(rank)
+        self._state = LoopState(rank, variables, self._values, self.gradients)
         self.awaited: Received | None = None
         self._has_adopted = False
         self._intervals = 0
@@ -107,7 +109,8 @@ class OwnTensors:
         if not self._controller.division.is_in_lockstep:
             return {}
         self.kept.forget_model()
-        return self._state.pack(reads, has_gradients=self.operations.reads_gradients)
+        has_unused = self.gradients.has_unused and self._controller.training.is_alone  # (or else each has a share)
+        return self._state.pack(reads, has_gradients=has_unused or self.operations.reads_gradients)
 
     @unrecorded
     def end_training(self) -> None:
@@ -132,6 +135,11 @@ class OwnTensors:
 
     def foresee(self, received: Mapping[str, Tensor]) -> None:
         self.awaited = self._state.unpack(received)
+        self._adopt_scalers()  # (the last steps of the replay must not overflow)
+
+    def _adopt_scalers(self) -> None:
+        if self.awaited is not None:
+            self.gradients.adopt_scalers(self.awaited.description.get("scalers", {}))
 
     def adopt(self, fill: Callable[[Mapping[str, Tensor]], list[Tensor]]) -> None:
         """``fill`` gives the copies of an earlier release their values."""
@@ -147,6 +155,8 @@ class OwnTensors:
             for p, values in self._weights:
                 local_part(p).copy_(values)
         self._modules.survey_buffers()
+        if self._has_adopted:
+            self._adopt_scalers()
         if not self._values.end_replay(WEIGHTS | OUTPUTS if self._has_adopted else WEIGHTS):
             self._rank.verdict.fail(LOST_TENSOR)
         self._weights = []

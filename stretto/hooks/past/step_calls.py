@@ -22,6 +22,7 @@ from ..script.rank import Rank
 from ..shared.features import Feature
 from ..shared.torch_internals import has_parameters, is_transforming
 from ..shared.unrecorded import unrecorded
+from .gradient_state import GradientState
 from .lone_results import LoneResults
 from .mode import Mode
 from .reads import Reads
@@ -44,7 +45,9 @@ class StepCalls:
         draws: LoopDraws,
         results: LoneResults | None,
         variables: RecordedVariables,
+        state: GradientState,
     ) -> None:
+        self._state = state
         self._variables = variables
         self._draws = draws
         self._mode = mode
@@ -62,9 +65,9 @@ class StepCalls:
         points.CLIP_VALUE.set(Feature.REPLAY, partial(self._call_or_skip, skip))
         points.SCALE.set(Feature.REPLAY, partial(self._call_or_skip, lambda _, outputs: outputs))
         points.UNSCALE.set(Feature.REPLAY, partial(self._call_or_skip, skip))
-        points.SCALER_STEP.set(Feature.REPLAY, partial(self._call_or_skip, self._skip_scaled_step))
+        points.SCALER_STEP.set(Feature.REPLAY, self._step_scaler)
         points.SCALER_UPDATE.set(Feature.REPLAY, self._update_scale)
-        points.BEFORE_UPDATE.set(Feature.REPLAY, self._keep_gradients)
+        points.BEFORE_UPDATE.set(Feature.REPLAY, self._before_update)
 
     def forget(self) -> None:
         self._gradients = {}
@@ -108,6 +111,7 @@ class StepCalls:
         if not self._mode.is_in_loop:
             return proceed(tensors, *args, **kwargs)
         with unrecorded:
+            self._state.before_backward()
             loss = self._rank.backward.unscale(tensors)
             stand_ins = unmark((tensors, args, kwargs))
             if self._mode.skips_steps:
@@ -135,7 +139,8 @@ class StepCalls:
         """A pass that is computed needs their memory. Sparse ones are small, and zeros would not resemble them."""
         self._gradients = {p: x if x is not None and x.is_sparse else None for p, x in self._gradients.items()}
 
-    def _keep_gradients(self) -> None:
+    def _before_update(self) -> None:
+        self._state.before_update()
         if self._mode.replays and not self._mode.skips:
             self._gradients |= {p: p.grad for p in parameters_of(self._rank.optimizers) if p.grad is not None}
 
@@ -155,6 +160,11 @@ class StepCalls:
                 self._results.on_result("output", norm)
         self._reads.on_norm(norm)
         return norm
+
+    def _step_scaler(self, proceed: Function, scaler: Any, /, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        if not torch.compiler.is_compiling():
+            self._state.on_scaler(scaler, optimizer)
+        return self._call_or_skip(self._skip_scaled_step, proceed, scaler, optimizer, *args, **kwargs)
 
     def _skip_scaled_step(self, _: object, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         self._has_skipped_step = True

@@ -166,6 +166,10 @@ class Rank:
     def optimizers(self) -> list[Optimizer]:
         return list(self._optimizers)
 
+    def find_number(self, optimizer: Any) -> int | None:
+        """Return None for an object that the hooks have not seen as an optimizer."""
+        return self._optimizers.get(optimizer)
+
     @property
     def trained_ids(self) -> set[int]:
         """The ``id`` of each tensor that an optimizer has trained, also one that the script has dropped since."""
