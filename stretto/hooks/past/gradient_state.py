@@ -12,7 +12,7 @@ from torch import Tensor
 from ..script.gradients.tiled import parameters_of
 from ..script.rank import Rank
 from ..shared.parts import local_part
-from ..shared.torch_internals import has_storage
+from ..shared.torch_internals import has_storage, list_overflow_flags
 
 
 class GradientState:
@@ -55,7 +55,9 @@ class GradientState:
         return found
 
     def describe_scalers(self) -> dict[str, Any]:
-        return {number: scaler.state_dict() for number, scaler in self._scalers.items()}
+        """A save lies between a scaler's ``step()`` and its ``update()``, so it also says if that has overflowed."""
+        scalers = self._scalers.items()
+        return {number: [one.state_dict(), any(list_overflow_flags(one))] for number, one in scalers}
 
     # The restart
 
@@ -69,8 +71,11 @@ class GradientState:
 
     def adopt_scalers(self, states: Mapping[str, Any]) -> None:
         for number, scaler in self._scalers.items():
-            if state := states.get(number):
+            state, has_overflowed = states.get(number, ({}, False))
+            if state:
                 scaler.load_state_dict(state)
+                for flag in list_overflow_flags(scaler):
+                    flag.fill_(has_overflowed)
 
 
 def _is_like(gradient: Tensor, p: Tensor) -> bool:

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from ..data.passes import Pass
 from ..data.rank_data import RankData
@@ -42,7 +43,7 @@ from .recorded_variables import RecordedVariables
 from .replay import WITH_GRADIENT, Replay
 from .saves import SavedModels
 from .skipping import Skipping
-from .stand_ins import StandIn, unmark
+from .stand_ins import StandIn
 from .step_calls import StepCalls
 
 _UPDATES: Final = 16
@@ -95,7 +96,7 @@ class LoopPast(Past):
         self._skipping = Skipping(mode, data, self._replay, self._verdict, own.kept.is_of_model)
         self._batches = SkippedBatches(mode, data, self._recorder, self._replay, results)
         self._output = RepeatedOutput(mode)
-        variables = RecordedVariables(mode, self._recorder, self._replay, watch)
+        self._variables = variables = RecordedVariables(mode, self._recorder, self._replay, watch)
         draws = data.shuffle.draws
         self._calls = StepCalls(
             mode, rank, self._recorder, self._reads, self._skipping, draws, results, variables, own.gradients
@@ -185,7 +186,12 @@ class LoopPast(Past):
         if self._mode.is_in_loop:
             self._reads.on_norm(norm)
 
+    def before_step(self, optimizer: Optimizer, closures: Sequence[Any]) -> None:
+        if self._mode.thread == get_ident() and self._is_in_lockstep:
+            self._variables.before_step(optimizer, closures)
+
     def _after_update(self) -> None:
+        self._variables.after_step()
         if not self._is_in_lockstep or self._find_position() != self._position:
             self._end_interval()
 
@@ -303,7 +309,7 @@ class LoopPast(Past):
         return self._own.awaited is not None and self._own.awaited.description["is_unannounced"]
 
     def adopt(self, of_modules: list[Tensor]) -> None:
-        unmark(of_modules)  # (a criterion computes its buffers from stand-ins)
+        self._own.trust_buffers(of_modules)
         self._own.adopt(self._rank.own_state.tensors.fill)
 
     def arrive(self) -> None:

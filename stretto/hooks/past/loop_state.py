@@ -25,6 +25,7 @@ from ..shared.torch_internals import without_subclasses
 from .gradient_state import GradientState
 from .kept import LARGE
 from .kept_values import KeptValues
+from .stand_ins import mark
 
 
 @dataclass(frozen=True)
@@ -87,6 +88,7 @@ class LoopState:
             if lacking := self._variables.adopt(variables):
                 verdict.fail(LOST_STATE.format(", ".join(lacking[:3])), spoils_gradients=True)
             self._kept.trust(self._variables.list_tensors())
+            mark(self._variables.list_lost(variables))
             self._gradients.adopt_gradients(description["gradients"], state.pieces)
             if not self._kept.adopt(description["tensors"], state.pieces, state.common):
                 verdict.fail(LOST_TENSOR, spoils_gradients=True)

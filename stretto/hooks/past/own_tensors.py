@@ -20,11 +20,12 @@ from ..shared.unrecorded import unrecorded
 from ..step.controller import StepController
 from .former_saves import FormerNames
 from .gradient_state import GradientState
-from .kept import OUTPUTS, WEIGHTS, KeptTensors, identify_storages
+from .kept import OUTPUTS, WEIGHTS, KeptTensors, find_storage, identify_storages
 from .kept_values import KeptValues
 from .loop_state import LoopState, Received
 from .mode import Mode
 from .operations import LoopCalls
+from .stand_ins import unmark
 
 
 class OwnTensors:
@@ -132,6 +133,12 @@ class OwnTensors:
     def follow_former_save(self, outputs: dict[str, Tensor]) -> None:
         self.former.outputs = outputs
         self.operations.on_copy = self.former.on_call
+
+    def trust_buffers(self, restored: list[Tensor]) -> None:
+        """A criterion has computed its buffers from stand-ins. Those with this memory have their values again."""
+        with without_subclasses():
+            storages = identify_storages(restored)
+            unmark([x for one in self._modules for x in one.buffers.values() if id(find_storage(x)) in storages])
 
     def foresee(self, received: Mapping[str, Tensor]) -> None:
         self.awaited = self._state.unpack(received)

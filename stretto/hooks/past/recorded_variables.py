@@ -1,11 +1,12 @@
-"""Records the numbers that each call of a model changes, so that a loop reads the right ones while it replays."""
+"""Records the numbers that a model or an optimizer changes, so that a loop reads the right ones while it replays."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from torch import nn
+from torch.optim import Optimizer
 
 from ..resuming.variable_watch import VariableWatch
 from .mode import Mode
@@ -14,21 +15,39 @@ from .replay import Replay
 
 
 class RecordedVariables:
-    """Such numbers are a counter in ``forward()``, or the statistics that a hook collects."""
+    """Such numbers are a counter in ``forward()``, the statistics that a hook collects, or the losses of a closure."""
 
     def __init__(self, mode: Mode, recorder: Recorder, replay: Replay, watch: VariableWatch) -> None:
         self._mode = mode
         self._recorder = recorder
         self._replay = replay
         self._watch = watch
+        self._step: tuple[Callable[[], None], dict[str, Any]] | None = None
 
     def call_model(self, module: nn.Module, call: Callable[[Any], Any], shapes: Any) -> Any:
         """Return ``call(shapes)``, which skips or computes this model."""
-        variables = self._watch.variables
-        counts = {} if self._mode.replays else variables.count_items()
+        counts = self._count_items()
         result = self._watch.call_model(module, lambda: call(shapes))
+        self._follow_changes(counts)
+        return result
+
+    def before_step(self, optimizer: Optimizer, closures: Sequence[Any]) -> None:
+        note_changes = self._watch.begin_step(optimizer, closures)
+        self._step = None if note_changes is None else (note_changes, self._count_items())
+
+    def after_step(self) -> None:
+        if self._step is not None:
+            note_changes, counts = self._step
+            self._step = None
+            note_changes()
+            self._follow_changes(counts)
+
+    def _count_items(self) -> dict[str, Any]:
+        return {} if self._mode.replays else self._watch.variables.count_items()
+
+    def _follow_changes(self, counts: dict[str, Any]) -> None:
+        variables = self._watch.variables
         if self._mode.replays:
             variables.repeat_changes(self._replay.take(VARIABLES) or {})
         else:
             self._recorder.add(VARIABLES, variables.list_changes(counts) or None)
-        return result

@@ -12,6 +12,7 @@ import random
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from functools import partial
+from itertools import islice
 from types import ModuleType
 from typing import Any, Final, NamedTuple
 
@@ -19,6 +20,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdRef
 
+from ..calls.trees import list_tensors
 from ..script.history.attribute_values import write_value
 from ..script.history.attributes import is_helper, is_of_framework, list_attributes, number_alike
 from ..script.model.modules import Modules
@@ -28,13 +30,16 @@ from ..shared.torch_internals import count_writes, list_backward_hooks, list_hoo
 from .module_copies import describe_copies, rebuild_copy
 
 _OF_PYTORCH: Final = frozenset(vars(nn.Module()))
+_OF_OPTIMIZERS: Final = ("defaults", "state", "param_groups")
 _WRAPPERS: Final = ("torch.nn.parallel", "torch.distributed", "torch._dynamo", "torch.jit", "torch.fx")
 _LIGHTNING: Final = ("lightning", "pytorch_lightning")
 _PLAIN: Final = (bool, int, float, str, type(None))
 _DEPTH: Final = 3
 _ACTIVATION_BYTES: Final = 1 << 20
-"""A larger tensor with a graph is from the last forward pass, and the next one replaces it."""
+"""A larger tensor with a graph is from the last forward pass. Unless it is an RNN's state, the next one replaces it."""
+_ACTIVATIONS_ROOM: Final = 16 << 20
 _MAX_ITEMS: Final = 64
+_GLANCED_ITEMS: Final = 4
 _NUMPY_GENERATORS: Final = (np.random.Generator, np.random.RandomState) if HAS_NUMPY else ()
 
 
@@ -64,8 +69,10 @@ class _Variable(NamedTuple):
             return None
 
     def read(self) -> Any:
-        """A generator stands for its state."""
+        """A generator stands for its state, and a named tuple for its items."""
         x = self.get()
+        if _is_named_tuple(x):
+            return tuple(x)
         if isinstance(x, _NUMPY_GENERATORS):
             return x.bit_generator.state if isinstance(x, np.random.Generator) else x.get_state()
         if isinstance(x, torch.Generator):
@@ -89,6 +96,8 @@ class _Variable(NamedTuple):
                 x.data = value.to(x.device)
         elif type(x) is type(value) is list:
             x[:] = value
+        elif _is_named_tuple(x) and type(value) is tuple:
+            object.__setattr__(self.holder, self.name, x._make(value))
         elif type(x) is type(value) and isinstance(x, (dict, set)):
             x.clear()
             x.update(value)
@@ -196,6 +205,32 @@ class Variables:
         self._of_calls |= {} if is_backward else dict.fromkeys(changed)
         return result
 
+    def find_of_step(self, name: str, optimizer: object, functions: Sequence[Any]) -> list[str]:
+        """Name the outer variables of what an optimizer calls, and its attributes if its class is the script's."""
+        found = {f"{name} {key}": one for key, one in _list_outer(functions).items()}
+        own = [key for key in vars(optimizer) if key not in _OF_OPTIMIZERS] if is_of_script(type(optimizer)) else []
+        for key in own:
+            found |= dict(_with_parts(f"{name}.{key}", _Variable(optimizer, key), _DEPTH))
+        self._candidates |= found
+        self._outer |= {key: one for key, one in found.items() if key in self._outer}  # (a new closure has new cells)
+        return list(found)
+
+    def watch_step(self, names: Sequence[str], *, is_thorough: bool) -> Callable[[], None]:
+        """Return a function that notes which of these variables have changed since."""
+        watched = {name: self._candidates[name] for name in names if name not in self._outer}
+
+        def look() -> dict[str, object]:
+            with without_subclasses():
+                return {name: _summarize(one) if is_thorough else _glance(one.get()) for name, one in watched.items()}
+
+        def note_changes() -> None:
+            changed = [name for name, now in look().items() if now != before[name]]
+            self._outer |= {name: watched[name] for name in changed}
+            self._of_calls |= dict.fromkeys(changed)
+
+        before = look()
+        return note_changes
+
     def _find(self, name: str) -> _Variable | None:
         """Return None if the script has no such module, callback or outer variable."""
         if name in self._candidates:
@@ -232,18 +267,32 @@ class Variables:
     # The save
 
     def describe(self) -> dict[str, Any]:
-        """Return the values of those that have changed, and the lengths of those that cannot be saved."""
+        """Return the values of those that have changed, and the lengths of those that cannot be saved.
+
+        ``"activations"`` names those for whose results of the last forward pass there is no room.
+        """
         values: dict[str, Any] = {}
         lengths: dict[str, int] = {}
+        activations = []
+        room = _ACTIVATIONS_ROOM
         with without_subclasses():
             for name, one in self._list_all().items():
                 if name not in self._of_calls and name in self._initial and self._initial[name] == _summarize(one):
                     continue
-                if _can_save(x := one.read(), self.is_of_model):
+                size = _measure_activations(x := one.read(), self.is_of_model)
+                if size is not None and size <= room:
+                    room -= size
                     values[name] = copy.copy(x) if isinstance(x, (list, dict)) else x
-                elif (length := _find_length(x)) is not None:
+                    continue
+                activations += [name] if size else []
+                if (length := _find_length(x)) is not None:
                     lengths[name] = length
-        return {"values": values, "lengths": lengths}
+        return {"values": values, "lengths": lengths, "activations": activations}
+
+    def list_lost(self, described: dict[str, Any]) -> list[Tensor]:
+        """Return the script's tensors in the place of the activations that a save has left out."""
+        found = (one.get() for name in described.get("activations", ()) if (one := self._find(name)) is not None)
+        return [x for x in list_tensors(list(found)) if x.grad_fn is not None]
 
     def describe_copies(self) -> dict[str, Any]:
         held = {name: x for name, one in self._list_of_callbacks().items() if isinstance(x := one.get(), nn.Module)}
@@ -283,11 +332,16 @@ class Variables:
         return [name.partition("@")[0] + "." + name.partition(".")[2] if "@" in name else name for name in lacking]
 
 
-def _can_save(x: Any, is_of_model: Callable[[Tensor], bool]) -> bool:
+def _measure_activations(x: Any, is_of_model: Callable[[Tensor], bool]) -> int | None:
+    """Return the bytes of the large ones in a value; None if that cannot be saved."""
     tensors: list[Tensor] = []
-    is_whole = write_value(x, (), tensors).is_whole
-    has_activations = any(y.grad_fn is not None and y.nbytes > _ACTIVATION_BYTES for y in tensors)
-    return is_whole and not (has_activations or any(map(is_of_model, tensors)))
+    if not write_value(x, (), tensors).is_whole or any(map(is_of_model, tensors)):
+        return None
+    return sum(y.nbytes for y in tensors if y.grad_fn is not None and y.nbytes > _ACTIVATION_BYTES)
+
+
+def _is_named_tuple(x: Any) -> bool:
+    return isinstance(x, tuple) and hasattr(x, "_make")
 
 
 def _fill(own: Any, value: Any, is_written: Callable[[Tensor], bool]) -> Any:
@@ -392,10 +446,14 @@ def _glance(x: Any) -> object:
     if type(x) in _PLAIN:
         return x if x == x else "nan"  # noqa: PLR0124
     if isinstance(x, dict) and len(x) <= _MAX_ITEMS:
-        return [len(item) if type(item) is list else id(item) for item in x.values()]
-    if isinstance(x, Tensor):
-        return id(x), count_writes(x)
-    return id(x), len(x) if isinstance(x, (list, dict, set, deque)) else 0
+        return [len(item) if type(item) is list else _identify(item) for item in x.values()]
+    if isinstance(x, (list, dict)):
+        return id(x), len(x), [*map(_identify, islice(x.values() if isinstance(x, dict) else x, _GLANCED_ITEMS))]
+    return _identify(x), len(x) if isinstance(x, (set, deque)) else 0
+
+
+def _identify(x: Any) -> object:
+    return (id(x), count_writes(x)) if isinstance(x, Tensor) else id(x)
 
 
 def _count_items(x: Any) -> Any:

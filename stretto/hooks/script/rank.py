@@ -311,8 +311,9 @@ class Rank:
             self._outermost = optimizer
             self._updated = parameters
             self._latest = ref(optimizer)
-            has_closure = any(map(callable, (*args[1:], *kwargs.values())))
-            if has_closure:  # (its forward pass comes too late for the survey of the modules)
+            closures = [*filter(callable, (*args[1:], *kwargs.values()))]
+            self.past.before_step(optimizer, closures)
+            if has_closure := bool(closures):  # (its forward pass comes too late for the survey of the modules)
                 self._modules.uses.give_up()
             self._modules.uses.calls.stop()
             if self._model is None:

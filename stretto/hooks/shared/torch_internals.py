@@ -196,6 +196,22 @@ def list_hooks(module: nn.Module) -> list[Any]:
     return [hook for hooks in kinds for hook in hooks.values()]
 
 
+def list_step_hooks(optimizer: object) -> list[Any]:
+    tables = (getattr(optimizer, f"_optimizer_step_{kind}_hooks", {}) for kind in ("pre", "post"))
+    return [hook for table in tables for hook in table.values()]
+
+
+def list_overflow_flags(scaler: Any) -> list[Tensor]:
+    """Return the tensors by which a ``GradScaler`` decides in its next ``update()``."""
+    states = vars(scaler).get("_per_optimizer_states", {})
+    return [flag for state in states.values() for flag in state["found_inf_per_device"].values()]
+
+
+def count_registered_hooks() -> int:
+    """Return how many hooks of any kind this process has ever registered."""
+    return torch.utils.hooks.RemovableHandle.next_id
+
+
 def has_backward_hooks(module: nn.Module) -> bool:
     return bool(module._backward_hooks or module._backward_pre_hooks)
 

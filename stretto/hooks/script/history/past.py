@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
+from typing import Any
 
 from torch import Tensor
+from torch.optim import Optimizer
 
 from ...messages.leader import RecordPiece
 
@@ -64,6 +66,9 @@ class Past:
     def count_recorded_passes(self) -> int:
         """Return the backward passes that a replaying script should make in this step."""
         return 0
+
+    def before_step(self, optimizer: Optimizer, closures: Sequence[Any]) -> None:
+        """Call it when the outermost optimizer begins a step."""
 
     def on_loss(self, loss: object) -> None:
         """Call it after a framework's backward pass, with the script's loss. PyTorch has seen only a multiple."""
