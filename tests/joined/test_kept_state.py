@@ -54,6 +54,133 @@ def test_a_moving_average_that_compiled_code_updates_is_computed_again(jobs):
     assert is_as_alone(training) and "the training begins again after" in training.said
 
 
+OPTIMIZED = """
+    model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 1))
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    kept = []
+
+    def find_loss():
+        return model(torch.randn(8, 4)).square().mean()
+
+    def update():
+        optimizer.zero_grad()
+        find_loss().backward()
+        optimizer.step()
+"""
+UNSEEN = {
+    "closure of L-BFGS": """
+    optimizer = torch.optim.LBFGS(model.parameters(), 0.01, max_iter=3, history_size=5)
+    x = torch.randn(50, 4)
+    def update():
+        total = 0.0
+        def closure():
+            nonlocal total
+            optimizer.zero_grad()
+            (loss := (model(x) - x[:, :1].sin()).square().mean()).backward()
+            total += loss.item()
+            return loss
+        optimizer.step(closure)
+        kept.append(total)
+    """,
+    "hook of the optimizer": """
+    kept = [p.detach().clone() for p in model.parameters()]
+    optimizer.register_step_post_hook(lambda *_: torch._foreach_lerp_(kept, [p.data for p in model.parameters()], 0.1))
+    """,
+    "class of the optimizer": """
+    class Averaging(torch.optim.Adam):
+        def step(self):
+            super().step()
+            self.average.lerp_(model[0].weight.data, 0.1)
+    optimizer = Averaging(model.parameters(), 0.01)
+    kept = optimizer.average = torch.zeros(4, 4)
+    """,
+    "optimizer with fewer steps": """
+    fast, slow = (torch.optim.SGD(layer.parameters(), 0.01) for layer in model)
+    def update():
+        find_loss().backward()
+        for one in (fast, slow) if step % 11 == 0 else (fast,):
+            one.step()
+            one.zero_grad()
+    """,
+    "two scalers": """
+    scalers = [torch.amp.GradScaler("cpu", growth_interval=2) for _ in model]
+    optimizers = [torch.optim.SGD(layer.parameters(), 0.01) for layer in model]
+    def update():
+        for scaler, optimizer in zip(scalers, optimizers):
+            model.zero_grad()
+            with torch.autocast("cpu", torch.float16):
+                loss = find_loss().float()
+            scaler.scale(loss).backward()
+            scaler.step(optimizer)
+            scaler.update()
+        kept[:] = [scaler.state_dict() for scaler in scalers]
+    """,
+    "gradient of an input": """
+    kept = torch.zeros(80_000, 4, requires_grad=True)
+    def update():
+        optimizer.zero_grad()
+        model(kept + torch.randn(4)).square().mean().backward()
+        kept.data = kept + 0.01 * kept.grad.sign()
+        kept.grad = None
+        optimizer.step()
+    """,
+    "trained number": """
+    factor = torch.tensor(0.5, requires_grad=True)
+    optimizer.add_param_group({"params": [factor]})
+    def find_loss():
+        kept.append(factor.exp().item())
+        return model(torch.randn(8, 4)).square().mean() * (1 + factor)
+    """,
+    "buffer of a criterion": """
+    class Centered(nn.Module):
+        def forward(self, y):
+            self.center = 0.9 * self.center + 0.1 * y.detach().mean()
+            return (y - self.center - 1).square().mean()
+    criterion = Centered()
+    criterion.register_buffer("center", torch.zeros(1))
+    def find_loss():
+        return criterion(model(torch.randn(8, 4)))
+    """,
+    "recurrent state": """
+    from collections import namedtuple
+    State = namedtuple("State", "hidden")
+    class Recurrent(nn.Module):
+        def forward(self, y):
+            self.state = State(0.9 * self.state.hidden.detach() + y)
+            return self.state.hidden[:, :2] + 1
+    model.append(Recurrent())
+    model[2].state = State(torch.zeros(8, 40_000))
+    """,
+    "late hook": """
+    def find_loss():
+        if step == 10:
+            model[0].register_forward_hook(lambda _, __, y: kept.append(y.mean().item()))
+        return model(torch.randn(8, 4)).square().mean()
+    """,
+}
+UPDATES = """
+    for step in range(40):
+        update()
+        pass_moment()
+    torch.save((model.state_dict(), kept), "out/model.pt")
+"""
+
+
+@pytest.mark.sampled(3)
+@pytest.mark.parametrize("kind", UNSEEN)
+def test_what_changes_outside_of_the_loops_own_calls_is_restored(jobs, kind):
+    training = jobs(source=f"    torch.manual_seed(0){OPTIMIZED}{UNSEEN[kind]}{UPDATES}")
+    training.finish(Stop(0.6))
+    assert is_as_alone(training) and "begins again" not in training.said
+
+
+def test_a_recurrent_state_for_which_the_save_has_no_room_is_computed_again(jobs):
+    huge = UNSEEN["recurrent state"].replace("40_000", "600_000")
+    training = jobs(source=f"    torch.manual_seed(0){OPTIMIZED}{huge}{UPDATES}")
+    training.finish(Stop(0.3))
+    assert is_as_alone(training) and "the training begins again after" in training.said
+
+
 SERIALIZES = """
     import pickle
     torch.manual_seed(0)

@@ -25,6 +25,7 @@ from ..shared.torch_internals import without_subclasses
 from .gradient_state import GradientState
 from .kept import LARGE
 from .kept_values import KeptValues
+from .nested_states import adopt_nested, describe_nested
 from .stand_ins import mark
 
 
@@ -51,7 +52,8 @@ class LoopState:
         rank = self._rank
         pieces: list[Tensor] = []
         with without_subclasses():
-            variables = write_value(self._variables.describe(), rank.own_state.roots, pieces).text
+            values = self._variables.describe() | {"optimizers": describe_nested(rank)}
+            variables = write_value(values, rank.own_state.roots, pieces).text
             tensors, common = self._kept.describe(pieces)
             gradients = self._gradients.list_gradients(pieces) if has_gradients else {}
             description = {
@@ -85,7 +87,7 @@ class LoopState:
             self._rank.own_state.tensors.fill(self._rank.own_state.list_module_tensors())
         with without_subclasses(), torch.no_grad():
             variables = read_value(description["variables"], self._rank.own_state.roots, state.pieces)
-            if lacking := self._variables.adopt(variables):
+            if lacking := self._variables.adopt(variables) + adopt_nested(self._rank, variables.get("optimizers", {})):
                 verdict.fail(LOST_STATE.format(", ".join(lacking[:3])), spoils_gradients=True)
             self._kept.trust(self._variables.list_tensors())
             mark(self._variables.list_lost(variables))
