@@ -59,6 +59,24 @@ def slowing():
                 os.kill(os.getpid(), signal.SIGKILL)
 
 
+def logging(fails_at=None):
+    """Appends a line in each step, to a log that stays open and to one that does not."""
+    torch.manual_seed(0)
+    model = nn.Linear(4, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.02)
+    Path("out").mkdir(exist_ok=True)
+    with open("out/open.log", "a") as kept_open:
+        for step, x in enumerate(torch.utils.data.DataLoader(torch.randn(400, 4), 8)):
+            if step == fails_at:
+                sys.exit(3)
+            model(x).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            print(step, file=kept_open)
+            with open("out/appended.log", "a") as log:
+                print(step, file=log)
+
+
 def epoch(fails_at=None, loses=None):
     """Notes the samples of each step, and the model after the second one."""
     torch.manual_seed(0)

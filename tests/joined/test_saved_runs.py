@@ -66,6 +66,14 @@ def test_a_save_that_is_due_does_not_wait_for_a_regular_round(join, files, monke
     assert read_run(files[0]).header.total_steps > 6
 
 
+def test_logs_have_each_step_once_after_all_scripts_that_shared_steps_were_lost(join):
+    options = "--strategy=allreduce", "--output=out", "--restarts=0"
+    assert join("logging", *options, machines=2, fails_at=41).code == 3
+    assert "continues from its saved state" in join("logging", *options, machines=2).said
+    assert Path("out/open.log").read_text() == Path("out/appended.log").read_text()
+    assert Path("out/open.log").read_text().split() == [str(step) for step in range(50)]
+
+
 def test_a_run_of_the_first_format_is_exported_and_continued(divide_epochs, files):
     shutil.copy(FORMAT_1, files[0])
     with pytest.raises(SystemExit, match="0"):

@@ -210,7 +210,7 @@ LOAD = Point(
     "safetensors.torch:load_file",
     order=[Feature.FIRST_STEPS, Feature.RESUME, Feature.REPLAY, Feature.SHARED_PATHS],
 )
-OPEN = Point("io:open", order=[Feature.JOURNAL, Feature.REPLAY, Feature.SHARED_PATHS])
+OPEN = Point("io:open", order=[Feature.LOGS, Feature.JOURNAL, Feature.REPLAY, Feature.SHARED_PATHS])
 TERMINAL_WRITE = Point(order=[Feature.REPLAY, Feature.JOURNAL])  # Of sys.stdout and sys.stderr.
 PROGRAM = Point("os:system", "subprocess:run", "subprocess:call", order=[Feature.JOURNAL])
 PROGRAM_START = Point("subprocess:Popen.__init__", order=[Feature.JOURNAL])

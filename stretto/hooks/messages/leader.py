@@ -170,7 +170,7 @@ class OwnHistory(Message):
         callbacks, schedules: the attributes of its callbacks, and of its schedulers and parameter groups, as JSON.
         roots: the folders from which its callbacks' files are copied. An empty text stands for none.
         shuffle: with shared steps, its order of samples and its global generators, as JSON.
-        appended: only in a run that version 0.3.0 has saved: the sizes of its logs, as JSON.
+        appended: JSON with the ``logs`` inside ``--output``. A run that version 0.3.0 has saved has their ``sizes``.
     """
 
     is_in_step: bool

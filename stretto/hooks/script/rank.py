@@ -126,6 +126,7 @@ class Rank:
             is_restarted=self.leader.is_restarted,
         )
         self.own_state.tensors.has_dropped = modules.has_dropped
+        self.own_state.is_leader = lambda: self.leader.is_here and self.number == 0
         self.history = RankHistory(data.controller, self.leader, self.own_state)
 
         # The call of step() in progress
@@ -134,6 +135,7 @@ class Rank:
         self._updated_in_backward: dict[ParameterSet, None] = {}  # Hooks may call step() for each parameter.
 
     def install(self) -> None:
+        self.own_state.logs.install()
         points.BACKWARD.set(Feature.RANK, self._backward)
         points.SCALE.set(Feature.RANK, self.backward.scale)
         points.SHARDED_SCALE.set(Feature.RANK, self.backward.scale)

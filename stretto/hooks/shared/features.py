@@ -23,6 +23,7 @@ class Feature(Enum):
     SCHEDULES = "script/optimizers/"
     ONE_MODEL = "script/unannounced_saves.py"
     CALLBACK_FILES = "script/history/callback_files.py"
+    LOGS = "script/history/appended_logs.py"
     FILE_GUARD = "files/guard.py"
     JOURNAL = "files/watch.py"
     FIRST_START = "files/first_start.py"

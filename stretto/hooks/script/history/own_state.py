@@ -25,6 +25,7 @@ from ...messages.leader import OwnHistory, TrainingHistory
 from ...shared.logging import logger
 from ...shared.reasons import Cause, because
 from ...step.controller import StepController
+from .appended_logs import AppendedLogs
 from .callback_files import CallbackFiles
 from .callback_states import Callback, CallbackStates
 from .loop_tensors import COPIED_AT, LoopTensors
@@ -87,6 +88,7 @@ class OwnState:
         own_shuffle: in a run of one machine, replaces that of the history, which is the first rank's.
         tensors: those that have come with the history. ``list_module_tensors`` returns where some of them go.
         past: gets the others.
+        is_leader: tells whether this rank's files are the result.
     """
 
     def __init__(
@@ -116,6 +118,8 @@ class OwnState:
         self.awaits_past = False
         self.tensors = LoopTensors()
         self.past = Past()
+        self.logs = AppendedLogs(output)
+        self.is_leader: Callable[[], bool] = lambda: False
         self.on_callbacks: Callable[[Sequence[object]], None] = lambda _: None
         self.own_shuffle: str | None = None
         self.list_module_tensors: Callable[[], Mapping[str, Tensor]] = dict
@@ -181,7 +185,13 @@ class OwnState:
             roots=self.roots,
             files=() if self.framework is None else self._files.describe(self.roots, self.framework.folders),
             shuffle=self._shuffle.describe(),
+            appended=json.dumps({"logs": self.logs.describe()}) if self._shares_steps else "",
         )
+
+    @property
+    def _shares_steps(self) -> bool:
+        """A machine that trains alone has the journal of ``files/rewind.py`` instead."""
+        return self._controller.division.is_in_lockstep and not self._controller.training.is_alone
 
     def describe_callbacks(self) -> str:
         self._watch()
@@ -290,6 +300,7 @@ class OwnState:
         else:
             self._shuffle.adopt(history.shuffle)
             self._adopt_tensors()
+            self.logs.adopt(json.loads(history.appended or "{}").get("logs", {}), cuts=self.is_leader())
         self.tensors.forget()
         self.past.arrive()
 
