@@ -123,13 +123,16 @@ def trainer(model, data, crashes):
     Trainer(model, arguments, train_dataset=[{"x": x} for x in data], callbacks=[Crash()]).train()
 
 
-def lightning(model, data, crashes, keeps=False, averages=False):
+def lightning(model, data, crashes, keeps=False, averages=False, finds_rate=False):
     from lightning import LightningModule, Trainer
     from lightning.pytorch.callbacks import StochasticWeightAveraging
+    from lightning.pytorch.tuner import Tuner
 
     best = {}
 
     class Task(LightningModule):
+        lr = 0.01
+
         def training_step(self, x):
             return self.model(x)["loss"]
 
@@ -141,12 +144,16 @@ def lightning(model, data, crashes, keeps=False, averages=False):
                 best.update(copy.deepcopy(model.state_dict()))
 
         def configure_optimizers(self):
-            return torch.optim.Adam(self.parameters(), 0.01)
+            return torch.optim.Adam(self.parameters(), self.lr)
 
     (task := Task()).model = model
     quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
     callbacks = [StochasticWeightAveraging(0.001, swa_epoch_start=2)] if averages else []
-    Trainer(max_epochs=4, accelerator="cpu", callbacks=callbacks, **quiet).fit(task, DataLoader(data, 8, shuffle=True))
+    fitter = Trainer(max_epochs=4, accelerator="cpu", callbacks=callbacks, **quiet)
+    loader = DataLoader(data, 8, shuffle=True)
+    if finds_rate:
+        best["losses"] = Tuner(fitter).lr_find(task, loader, num_training=30, max_lr=0.1).results["loss"]
+    fitter.fit(task, loader)
     return best
 
 
@@ -322,9 +329,10 @@ def test_a_restarted_script_does_not_find_its_own_checkpoint(join, step):
     compare(join, "by_hand", (step,), resumes=True)
 
 
-def test_stochastic_weight_averaging_of_lightning_outlasts_a_crash(join):
+@pytest.mark.parametrize("feature", ["averages", "finds_rate"])
+def test_weight_averaging_and_the_rate_finder_of_lightning_outlast_a_crash(join, feature):
     pytest.importorskip("lightning")
-    assert "begins again" not in compare(join, "lightning", (53,), "It matches", averages=True)
+    assert "begins again" not in compare(join, "lightning", (53,), "It matches", **{feature: True})
 
 
 def test_weights_that_a_hook_keeps_come_back(join):

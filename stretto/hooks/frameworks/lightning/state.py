@@ -65,8 +65,10 @@ class LightningState:
 
     @property
     def _own_callbacks(self) -> list[Any]:
+        """Those of the script, and the one in which ``lr_find()`` collects its losses."""
         known = {"ModelCheckpoint", "EarlyStopping", "Timer", "ProgressBar"}
-        return [one for one in self._trainer.callbacks if not (is_of_framework(one) or is_one_of(one, known))]
+        others = (one for one in self._trainer.callbacks if not is_one_of(one, known))
+        return [one for one in others if not is_of_framework(one) or is_one_of(one, {"_LRCallback"})]
 
     @property
     def schedulers(self) -> list[object]:
