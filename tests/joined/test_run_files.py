@@ -213,3 +213,12 @@ def test_another_machine_gets_no_file_that_the_command_has_not_written(script):
     script.journal.refresh()
     names = ("best.pt", "data.txt", str(Path("data.txt").resolve()), "none/../data.txt")
     assert list(_choose_own(script.journal, dict.fromkeys(names, SavedFile()))) == ["best.pt"]
+
+
+@pytest.mark.parametrize(("is_loading", "used"), [(False, ["evaluation.yaml"]), (True, [])])
+def test_a_file_that_the_loop_reads_counts_as_used_unless_it_is_a_sample(script, is_loading, used):
+    Path("evaluation.yaml").write_text("samples: 10")
+    os.utime("evaluation.yaml", (0, 0))
+    script.watch.is_loading = is_loading
+    script.watch._on_event("open", ("evaluation.yaml", "r", os.O_RDONLY))
+    assert list(script.files.describe_save()["used"]) == used

@@ -27,7 +27,7 @@ from .saved_versions import keep_for_saves
 from .undo_log import ARCHIVE, copy_file, detach, link_or_copy, list_open_files, resolve, walk_files
 
 _MAX_READS: Final = 500
-"""A script that reads more small files before its first step reads samples."""
+"""A script that reads more small files reads samples."""
 _ARCHIVES: Final = {".git", ARCHIVE}
 _MODELS: Final = (".pt", ".pth", ".ckpt", ".safetensors")
 """A script may save these in the folder of a tracker, and load them again."""
@@ -113,7 +113,7 @@ class FileWatch:
                 self.before_write(name, appends=not flags & os.O_TRUNC and bool(flags & os.O_APPEND))
             case "open", (name, _, flags) if flags & os.O_CREAT and not os.path.lexists(name):  # (as in touch())
                 self.before_write(name)
-            case "open", (name, _, flags) if not self.step and self._reads < _MAX_READS and not flags & os.O_CREAT:
+            case "open", (name, _, flags) if self._may_read_settings and not flags & os.O_CREAT:
                 self._on_read(name, is_module=False)
             case "exec", (code,):
                 self._on_read(getattr(code, "co_filename", None), is_module=True)
@@ -372,6 +372,10 @@ class FileWatch:
                 file.seek(0, os.SEEK_END)
 
     # Reading
+
+    @property
+    def _may_read_settings(self) -> bool:
+        return self._reads < _MAX_READS and not (self.step and self.is_loading)
 
     def _on_read(self, name: object, *, is_module: bool) -> None:
         if not isinstance(name, (str, os.PathLike)) or _is_installed(text := os.fsdecode(name)) or text in self._read:
