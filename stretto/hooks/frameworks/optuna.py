@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -46,6 +47,16 @@ class OptunaAdapter:
             value = self._leader.delegate(
                 f"suggestion of {name}", lambda: distribution.to_internal_repr(original(trial, name, distribution))
             )
+            if value is not None and name not in trial.params and self._leader.is_restarted:
+                _advance_sampler(trial, name, distribution)
             if value is not None:
                 trial._fixed_params = {**trial._fixed_params, name: distribution.to_external_repr(value)}
         return original(trial, name, distribution)
+
+
+def _advance_sampler(trial: Any, name: str, distribution: Any) -> None:
+    """Draw a value as the first start has. Otherwise a sampler with a seed would repeat it for a later trial."""
+    if not (name in trial._fixed_params or distribution.single() or trial._is_relative_param(name, distribution)):
+        frozen = trial.storage.get_trial(trial._trial_id)
+        study = sys.modules["optuna.pruners"]._filter_study(trial.study, frozen)
+        trial.study.sampler.sample_independent(study, frozen, name, distribution)
