@@ -118,6 +118,8 @@ def _check_first_steps(
     check.install()
     if process is not None:
         process.watch.on_other_run = check.on_other_run
+        if resumption is not None and resumption.has_save:
+            process.on_repeated_write = check.on_repeated_write
 
 
 def _for_later_process(settings: Settings, process: CommandProcess) -> Settings:

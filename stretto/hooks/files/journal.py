@@ -17,6 +17,8 @@ from .logs import LogEnds
 
 OUTPUT: Final = "{output}"
 """Stands for the folder of ``--output`` in the name of a file."""
+WRITING_SECONDS: Final = 2.0
+"""The command writes a small file in this time."""
 _KEEPS_FOLDERS: Final = "keeps-folders"
 _NUMBER: Final = re.compile(r"\d+")
 _DATA_BYTES: Final = 1 << 20
@@ -63,6 +65,7 @@ class Journal:
         replayed: the same, but only since the files were last hidden.
         renamed: the present names of paths that a later start has named otherwise.
         read: the checksums of the modules and small files that the command has used.
+        databases: those of SQLite that the command has written.
         boundary: when the latest finished training has ended; 0 if there is none.
     """
 
@@ -78,6 +81,7 @@ class Journal:
         self._former_names: dict[Path, list[Path]] = {}
         self.log_ends = LogEnds(self.folder)
         self.read: dict[Path, str] = {}
+        self.databases: set[Path] = set()
         self.boundary = 0.0
 
     def add(self, kind: str, path: Path | str = "", value: Any = None) -> None:
@@ -106,6 +110,8 @@ class Journal:
             self._follow_rename(path, Path(value))
         elif kind == "read":
             self.read[path] = value
+        elif kind == "database":
+            self.databases.add(path)
         elif kind == "boundary":
             self.boundary = value
         elif kind == "hidden":

@@ -29,6 +29,7 @@ from ..shared.features import Feature
 from ..shared.logging import logger
 from ..shared.seeds import derive_seed
 from .config import ResumeConfig
+from .databases import follow
 from .journal import Journal
 from .rewind import RunFiles
 from .watch import FileWatch
@@ -53,6 +54,7 @@ class CommandProcess:
         may_have_others: whether the command may start several trainings.
         has_own_pipe: whether a shell script takes its output.
         describe_used: returns the digests of the variables and the files that it has read.
+        on_repeated_write: gets a file that has the changes which the script repeats. It may end the script.
     """
 
     def __init__(self, config: ResumeConfig) -> None:
@@ -74,6 +76,7 @@ class CommandProcess:
         self.may_have_others = config.is_only_machine
         self.has_own_pipe = _is_other_pipe(config.stdout)
         self.describe_used: Callable[[], dict[str, Any]] = dict
+        self.on_repeated_write: Callable[[Path], None] = lambda _: None
         self._output: list[str] = []
         self._room = _MAX_OUTPUT
         self._has_failed = False
@@ -104,6 +107,9 @@ class CommandProcess:
         if not self._is_child:
             ENTROPY.install(self._choose_seed())
         self.watch.install()
+        if self._config.is_only_machine:
+            points.DATABASE.set(Feature.JOURNAL, self._connect)
+            atexit.register(self.files.databases.before_exit)
         if self._config.is_only_machine and not (self._is_child or self.is_finished):
             atexit.register(self._on_exit)
             points.EXIT.set(Feature.JOURNAL, self._exit)
@@ -119,8 +125,33 @@ class CommandProcess:
     def train_again(self, reason: str) -> None:
         """End this process. Its machine process discards the steps of its training, and starts the command again."""
         with self.watch.paused():
+            for path in self.files.databases.list_fixed():
+                self.on_repeated_write(path)
             (self._marks / TRAIN_AGAIN).write_text(reason, encoding="utf-8")
         os._exit(1)
+
+    # Databases
+
+    def _connect(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
+        connection = proceed(*args, **kwargs)
+        follow(connection, self._may_have_rows, self._before_database_write)
+        return connection
+
+    def _may_have_rows(self, path: Path) -> bool:
+        """A hidden database is that of a tool."""
+        parts = Path(self.watch.journal.name_of(path)).parts
+        return self.watch.may_be_result(path) and not any(part.startswith(".") for part in parts)
+
+    def _before_database_write(self, path: Path, has_rows: bool) -> None:
+        """What a loader writes is a cache, unless the loop writes that database too."""
+        databases = self.files.databases
+        is_of_loader = self.watch.is_loading or _is_data_worker()
+        with self.watch.paused(), suppress(OSError):
+            if is_of_loader and path not in self.watch.journal.databases:
+                return
+            if has_rows and databases.would_repeat_rows(path, is_of_training=self.watch.step > 0):
+                self.on_repeated_write(path)
+            databases.before_write(path, self.number, has_rows=has_rows)
 
     # The end of a training process
 
@@ -171,6 +202,11 @@ class CommandProcess:
             os.write(1, left["output"].encode(errors="replace"))
         self.note_training()
         os._exit(0)
+
+
+def _is_data_worker() -> bool:
+    data = sys.modules.get("torch.utils.data")
+    return data is not None and data.get_worker_info() is not None
 
 
 def _is_other_pipe(inode: int) -> bool:

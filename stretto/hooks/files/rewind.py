@@ -23,17 +23,18 @@ from itertools import islice, takewhile
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from ..shared.attachments import FILES, Attachments
 from ..shared.checkpoints import is_checkpoint_name
 from ..shared.saved_files import MAX_SETTINGS_BYTES, sample_digest
 from .config import TRACKERS
-from .journal import OUTPUT, Journal, Written
+from .databases import Databases
+from .journal import OUTPUT, WRITING_SECONDS, Journal, Written
 from .logs import LogEnd
 from .saved_versions import SavedFile, VersionFinder, begin_keeping, drop, is_wrong, mark_wrong
 from .undo_log import ARCHIVE, copy_file, detach, link_or_copy, list_open_files, make_archive, move_file, walk_files
 
 _VARYING: Final = re.compile(r"tmp\w{8}|[a-zA-Z]*\d[a-zA-Z\d]*")
 """Matches the parts of a name that may be a date, a number or a random text."""
-_WRITING_SECONDS: Final = 2.0
 _HIDDEN: Final = "hidden"
 
 
@@ -50,6 +51,7 @@ class RunFiles:
     def __init__(self, journal: Journal, counts: Callable[[Path], bool]) -> None:
         self._journal = journal
         self._counts = counts
+        self.databases = Databases(journal)
         self._stores: dict[Path, Path] = {}
         self._later = journal.folder / "later"
         self._missing: dict[Path, SavedFile] = {}
@@ -89,6 +91,7 @@ class RunFiles:
         journal = self._journal
         saved: dict[str, Any] = {"files": self.describe(), "time": time.time(), "used": journal.list_used()}
         begin_keeping(journal, saved["time"])
+        saved["databases"] = self.databases.describe(saved["time"])
         return saved | {"lines": {journal.name_of(log): journal.log_ends.read(log).lines for log in self._list_logs()}}
 
     def _list_logs(self) -> list[Path]:
@@ -131,6 +134,8 @@ class RunFiles:
         journal = self._journal
         journal.refresh()
         copies = {path: self._archive(path, path, _copy) for path in self._list_changed_by_others()}
+        self.databases.rewind((Attachments(journal.config.attachments).read(FILES) or {}).get("databases", {}))
+        added = {path for path in added if self._counts(path) and os.path.lexists(path)}
         for former, path in () if journal.written else _find_renamed(self._read(described), added).items():
             journal.add("renamed", former, str(path))
         journal.refresh()
@@ -186,7 +191,7 @@ class RunFiles:
 
     def _list_changed_by_others(self) -> list[Path]:
         """The runs of a sweep may all update one table. The command itself writes a small file in a moment."""
-        since = self._journal.last_write + _WRITING_SECONDS
+        since = self._journal.last_write + WRITING_SECONDS
         files = (path for path, one in self._journal.list_results().items() if not one.is_stream and path.is_file())
         return [path for path in files if path.stat().st_size <= MAX_SETTINGS_BYTES and path.stat().st_mtime > since]
 
@@ -214,6 +219,7 @@ class RunFiles:
         """Undo :meth:`hide` and the replay, unless the script has arrived. No command may be running."""
         journal = self._journal
         journal.refresh()
+        self.databases.put_back(self._archive)
         if journal.is_rewound:
             self._discard_replay(keeps=set())
             (journal.folder / "rewound").unlink()
@@ -299,6 +305,7 @@ class RunFiles:
         for path in sorted(path for path, one in saved.items() if one.is_folder):
             _make_folder(names.translate(path), saved[path].mode)
         unfit = self._restore_files({path: one for path, one in saved.items() if not one.is_folder}, names, in_use)
+        unfit += self._restore_databases(save, names)
         for path in (path for path in saved if names.translate(path) != path):
             journal.add("renamed", path, str(names.translate(path)))
             journal.add("written", names.translate(path), saved[path].written)
@@ -322,11 +329,26 @@ class RunFiles:
         """Keep what the script has written, since it trains from its beginning."""
         self._journal.refresh()
         (self._journal.folder / "rewound").unlink()
+        self.databases.give_up_later(self._archive)
         self._sort_out_rest({}, list_open_files())
         self._return_hidden()
 
     def _is_shared(self, path: Path) -> bool:
         return path in self._journal.written and self._journal.written[path].is_shared
+
+    def _restore_databases(self, save: Mapping[str, Any], names: _Names) -> list[Path]:
+        """Return those that lack the rows of the save. One with a date in its name has another one now."""
+        saved = {self._journal.path_of(name): one["rows"] for name, one in save.get("databases", {}).items()}
+        new = {mask(str(path)): path for path in self._journal.databases - saved.keys() if path.exists()}
+        unfit = []
+        for path, rows in saved.items():
+            target = names.translate(path)
+            target = target if target.exists() else new.get(mask(str(target)), target)
+            if not self.databases.restore(path, target, save["time"], rows):
+                unfit.append(target)
+        if not unfit:
+            self.databases.give_up_later(self._archive)
+        return unfit
 
     def _restore_files(self, files: Mapping[Path, SavedFile], names: _Names, in_use: set[Path]) -> list[Path]:
         finder = self._make_finder()

@@ -105,6 +105,10 @@ def begin_keeping(journal: Journal, saved_at: float) -> None:
     (journal.folder / "kept" / f"{_RECENT}{saved_at!r}").mkdir(parents=True, exist_ok=True)
 
 
+def place_for_save(journal: Journal, saved_at: float, path: Path) -> Path:
+    return journal.folder / "kept" / f"{_RECENT}{saved_at!r}" / path.relative_to("/")
+
+
 def end_keeping(journal: Journal, but: Collection[float]) -> None:
     """Drop the versions that only other saves describe than those of these times."""
     for saved_at, folder in _list_recent(journal).items():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import re
 import stat
 import sys
 import threading
@@ -32,6 +33,7 @@ _ARCHIVES: Final = {".git", ARCHIVE}
 _MODELS: Final = (".pt", ".pth", ".ckpt", ".safetensors")
 """A script may save these in the folder of a tracker, and load them again."""
 _LOCKS_AND_DATABASES: Final = (".lock", ".db", ".sqlite", ".sqlite3", ".db-journal", ".db-wal", ".db-shm")
+_BESIDE_DATABASE: Final = re.compile(r"-(journal|wal|shm)$")
 _INSTALLED: Final = (os.path.dirname(os.__file__), str(Path(__file__).resolve().parents[2]))
 _EVENT_WRITERS: Final = ("tensorboard.summary.writer.event_file_writer", "tensorboardX.event_file_writer")
 _FLAGS: Final = ("is_of_training", "is_stream", "is_appended", "is_shared", "is_removed")
@@ -192,7 +194,12 @@ class FileWatch:
             self._note(target / path.relative_to(source))
 
     def counts(self, path: Path) -> bool:
-        """Return whether a path may have a result. Caches and trackers have rules of their own."""
+        """Return whether a path may have a result. Caches, trackers and databases have rules of their own."""
+        databases = self.journal.databases
+        is_database = bool(databases) and Path(_BESIDE_DATABASE.sub("", str(path))) in databases
+        return not (is_database or path.name.endswith(_LOCKS_AND_DATABASES)) and self.may_be_result(path)
+
+    def may_be_result(self, path: Path) -> bool:
         is_inside = self.journal.is_in_project(path)
         parts = Path(self.journal.name_of(path)).parts
         others = _ARCHIVES if path.suffix in _MODELS else _ARCHIVES | TRACKERS
@@ -200,7 +207,7 @@ class FileWatch:
             return False
         is_private = self._config.private and path.is_relative_to(self._config.private)
         is_special = not is_inside and str(path).startswith(SYSTEM_FOLDERS)
-        return not (is_private or is_special or path.name.endswith(_LOCKS_AND_DATABASES) or _is_installed(str(path)))
+        return not (is_private or is_special or _is_installed(str(path)))
 
     def _note(self, path: Path, change: _Change | None = "replaces", **known: bool) -> None:
         """``change`` is None if it has happened already.

@@ -40,6 +40,9 @@ _START: Final = "start"
 _MAX_OPTIMIZERS: Final = 128
 """A script that makes more does so for each epoch."""
 _RATES_TOLERANCE: Final = 1e-9
+_REPEATED_WRITE: Final = (
+    "it repeats its changes to {!r}, which cannot be rewound, being large or shared with other jobs"
+)
 _UNPROVEN: Final = "its first steps cannot be compared with the saved ones"
 
 
@@ -216,6 +219,14 @@ class FirstStepsCheck:
             return
         if changed := self._reads.find_changed(first["variables"], first["files"]):
             self._records.end_script(Mismatch(f"it writes {os.path.relpath(path)!r}", changed))
+
+    def on_repeated_write(self, path: Path) -> None:
+        """The script repeats changes to a file that has them from its last start."""
+        if self._config.accepts_changes:
+            return
+        first = self._records.find(_START)
+        changed = self._reads.find_changed(first["variables"], first["files"]) if first else ()
+        self._records.end_script(Mismatch(_REPEATED_WRITE.format(os.path.relpath(path)), changed))
 
     def _compare_starts(self, first: Record, now: Record) -> list[Finding]:
         """Unless it trains alone, a script finds the files of its run. It may have loaded weights from a new one."""

@@ -215,6 +215,7 @@ TERMINAL_WRITE = Point(order=[Feature.REPLAY, Feature.JOURNAL])  # Of sys.stdout
 PROGRAM = Point("os:system", "subprocess:run", "subprocess:call", order=[Feature.JOURNAL])
 PROGRAM_START = Point("subprocess:Popen.__init__", order=[Feature.JOURNAL])
 PROGRAM_END = Point("subprocess:Popen.wait", order=[Feature.JOURNAL])
+DATABASE = Point("sqlite3.dbapi2:connect", order=[Feature.JOURNAL])
 EXIT = Point("sys:exit", order=[Feature.JOURNAL])
 EXISTS = Point(
     "os.path:exists", "os.path:isfile", "pathlib:Path.exists", "pathlib:Path.is_file", order=[Feature.SHARED_PATHS]

@@ -21,7 +21,7 @@ from ..shared.features import Feature
 from ..shared.import_watch import when_imported
 from ..shared.logging import logger
 
-_NO_FILES: Final = {"files": {}, "time": math.inf}
+_NO_FILES: Final[dict[str, Any]] = {"files": {}, "time": math.inf}
 
 
 class SavedFiles:
@@ -166,7 +166,10 @@ class SavedFiles:
 
     def _restore(self) -> None:
         with self._watch.paused():
-            moved, unfit = self._process.files.restore(self._process.attachments.read(attachments.FILES) or _NO_FILES)
+            save = self._process.attachments.read(attachments.FILES) or _NO_FILES
+            for path in self._process.files.databases.list_ahead(save["time"]):
+                self._process.on_repeated_write(path)
+            moved, unfit = self._process.files.restore(save)
         if unfit:
             self._fail(f"the script has {_name(unfit)} open, which cannot be restored")
         for former, path in moved.items():
