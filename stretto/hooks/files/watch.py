@@ -24,6 +24,7 @@ from ..shared.import_watch import when_imported
 from ..shared.saved_files import MAX_SETTINGS_BYTES, checksum_of_source
 from .config import CACHES, SYSTEM_FOLDERS, TRACKERS
 from .journal import Journal, Written
+from .memory_maps import find_writable, identify_content
 from .saved_versions import keep_for_saves
 from .undo_log import ARCHIVE, copy_file, detach, link_or_copy, list_open_files, resolve, walk_files
 
@@ -68,6 +69,7 @@ class FileWatch:
         self._busy_threads: set[int] = set()
         self._open_sizes: dict[Path, int] = {}
         self._updated_at: dict[Path, int] = {}
+        self._mapped: dict[Path, int | None] = {}
         self._writers = WeakSet[Any]()
 
     def install(self) -> None:
@@ -119,6 +121,8 @@ class FileWatch:
                 self._on_read(name, is_module=False)
             case "exec", (code,):
                 self._on_read(getattr(code, "co_filename", None), is_module=True)
+            case "mmap.__new__", (descriptor, _, access, _) if descriptor >= 0 and self.journal.is_rewound:
+                self._on_map(find_writable(descriptor, access))
             case "os.mkdir", (name, _, folder) if not os.path.lexists(path := resolve(name, folder)):
                 self._note(path, is_folder=True)
             case "os.remove", (name, folder):
@@ -377,6 +381,22 @@ class FileWatch:
         for file in list(self._open_files):
             if _is_log(file) and not file.closed:
                 file.seek(0, os.SEEK_END)
+
+    # Files in memory
+
+    def _on_map(self, path: Path | None) -> None:
+        """Remember the content of a file that has stayed in place for a replay. A loader fills a cache."""
+        if path is None or path in self._mapped or self.is_loading or os.getpid() != self.pid or not self.counts(path):
+            return
+        with self.paused():
+            self.journal.refresh()
+            if path not in self.journal.replayed and path not in self.journal.list_results():
+                self._mapped[path] = identify_content(path)
+
+    def list_changed_maps(self) -> list[Path]:
+        """Return those of these files that the replay has changed, as by adding to them once more."""
+        with self.paused():
+            return [path for path, before in self._mapped.items() if identify_content(path) not in (before, None)]
 
     # Reading
 

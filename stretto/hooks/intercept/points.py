@@ -228,7 +228,7 @@ REMOVE = Point("os:remove", "os:unlink", "os:rmdir", order=[Feature.SHARED_PATHS
 RMTREE = Point("shutil:rmtree", order=[Feature.SHARED_PATHS])
 AUDIT = AuditEvents(
     *("open", "os.mkdir", "os.remove", "os.rename", "os.rmdir", "os.truncate", "os.link", "os.symlink"),
-    *("shutil.copyfile", "shutil.rmtree", "sys.excepthook", "exec"),
+    *("shutil.copyfile", "shutil.rmtree", "sys.excepthook", "exec", "mmap.__new__"),
     order=[
         Feature.RESUME,
         Feature.JOURNAL,

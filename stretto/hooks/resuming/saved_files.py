@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from pathlib import Path
 from typing import Any, Final
 
+from ..files.journal import Written
 from ..files.processes import CommandProcess
 from ..files.programs import find_named_files
 from ..files.saved_versions import is_wrong, mark_wrong
@@ -165,15 +166,22 @@ class SavedFiles:
         self._follow_wrong_files()
 
     def _restore(self) -> None:
+        journal = self._watch.journal
+        changed = self._watch.list_changed_maps()
+        own = [path for path in changed if path in journal.written and journal.written[path].is_new]
         with self._watch.paused():
             save = self._process.attachments.read(attachments.FILES) or _NO_FILES
-            for path in self._process.files.databases.list_ahead(save["time"]):
+            for path in (*self._process.files.databases.list_ahead(save["time"]), *sorted({*changed} - {*own})):
                 self._process.on_repeated_write(path)
             moved, unfit = self._process.files.restore(save)
+            for path in own:  # (the next start then does not find it)
+                journal.add("written", path, Written(is_of_training=True))
+        if own:
+            self._fail(f"the replay has repeated its changes to {_name(own)}. Keep that array in memory, and save it")
         if unfit:
             self._fail(f"the script has {_name(unfit)} open, which cannot be restored")
         for former, path in moved.items():
-            if self._watch.journal.is_in_project(path) and "tfevents" not in path.name:
+            if journal.is_in_project(path) and "tfevents" not in path.name:
                 logger.info(f"{os.path.relpath(former)!r} is now {os.path.relpath(path)!r}, as the script has named it")
                 break
         atexit.register(self._on_exit)
