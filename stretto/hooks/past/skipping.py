@@ -16,6 +16,7 @@ from ..calls.call import Call, asks_for_shape, find_target, ignores_values, name
 from ..calls.effects import read_effects
 from ..calls.outputs import Outputs, can_imitate, is_plain
 from ..calls.trees import leaves, list_tensors, map_leaves
+from ..data.generators import KINDS
 from ..data.random_streams import describe_generators, keeping_generators
 from ..data.rank_data import RankData
 from ..intercept.patch import assigned
@@ -138,9 +139,10 @@ class Skipping:
             return function(*args, **kwargs)
         is_small = all(x.numel() <= SMALL for x in leaves((args, kwargs)) if isinstance(x, Tensor))
         is_collective = (getattr(function, "__module__", None) or "").startswith("torch.distributed")
-        if is_collective:
+        has_effects = is_collective or _has_generator((args, kwargs))
+        if has_effects:
             _give_memory(stand_ins)
-        if is_small or is_collective or name_of(function) in _ALWAYS_MADE:
+        if is_small or has_effects or name_of(function) in _ALWAYS_MADE:
             return function(*args, **kwargs)
         call = Call(function, args, kwargs)
         if call.target is None:
@@ -158,7 +160,8 @@ class Skipping:
         sizes = call.find_sizes()
         inputs = [x for x in call.other_tensors if x.requires_grad and not isinstance(x, nn.Parameter)]
         known = self._imitations.get(key)
-        if known is not None and not self._replay.has_diverged:  # (a loop may wait for a certain output)
+        must_compute = self._replay.has_diverged or _has_generator(call.leaves)  # (a loop may wait for an output)
+        if known is not None and not must_compute:
             shapes: list[Any] = [None] if sizes is None else known.rules.predict(sizes)
             if recorded is not None and len(recorded) == len(known.tensors):
                 shapes = list(map(tuple, recorded))
@@ -204,6 +207,11 @@ class Skipping:
         """Random numbers count if the script's later batches depend on them."""
         draws_count = (self._streams.keeps_all or self._streams.keeps_orders) and not call.has_gradients
         return read_effects(call), draws_count and describe_generators()
+
+
+def _has_generator(arguments: Any) -> bool:
+    """Only the call itself advances a generator that it is given."""
+    return any(isinstance(x, KINDS) for x in leaves(arguments))
 
 
 def _repack(result: Any, args: Any) -> Any:
