@@ -124,6 +124,34 @@ UNSEEN = {
         kept.grad = None
         optimizer.step()
     """,
+    "gradient of an input after the step": """
+    kept = torch.zeros(8, 4, requires_grad=True)
+    def update():
+        optimizer.zero_grad()
+        model(kept + torch.randn(4)).square().mean().backward()
+        optimizer.step()
+        kept.data = kept + 0.01 * kept.grad
+        kept.grad = None
+    """,
+    "generator as an argument": """
+    class Noisy(nn.Linear):
+        def forward(self, x, generator):
+            return super().forward(x + torch.randn(x.shape, generator=generator))
+    model = Noisy(4, 1)
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    def find_loss(generator=torch.Generator().manual_seed(1)):
+        return model(torch.randn(8, 4), generator).square().mean()
+    """,
+    "sizes and comparisons of weights": """
+    def find_loss():
+        with torch.no_grad():
+            weight = model[0].weight
+            mask = weight.abs() > 0.25
+            kept.append((len(torch.nonzero(mask)), weight[mask].numel(), torch.allclose(weight, 0 * weight, atol=0.3)))
+            weight[mask] *= 0.95
+            weight[mask] += 0.001 * torch.ones(mask.sum())
+        return model(torch.randn(8, 4)).square().mean()
+    """,
     "trained number": """
     factor = torch.tensor(0.5, requires_grad=True)
     optimizer.add_param_group({"params": [factor]})
@@ -178,6 +206,30 @@ def test_a_recurrent_state_for_which_the_save_has_no_room_is_computed_again(jobs
     huge = UNSEEN["recurrent state"].replace("40_000", "600_000")
     training = jobs(source=f"    torch.manual_seed(0){OPTIMIZED}{huge}{UPDATES}")
     training.finish(Stop(0.3))
+    assert is_as_alone(training) and "the training begins again after" in training.said
+
+
+UNSAVED = {
+    "gradient of a new input": """
+    def update():
+        optimizer.zero_grad()
+        model(x := torch.randn(8, 4, requires_grad=True)).square().mean().backward()
+        optimizer.step()
+        kept.append(x.grad.norm().item())
+    """,
+    "number of distinct weights": """
+    def find_loss():
+        kept.append(len(model[0].weight.detach().mul(30).round().unique()))
+        return model(torch.randn(8, 4)).square().mean()
+    """,
+}
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("kind", UNSAVED)
+def test_what_neither_the_record_nor_the_save_has_is_computed_again(jobs, kind):
+    training = jobs(source=f"    torch.manual_seed(0){OPTIMIZED}{UNSAVED[kind]}{UPDATES}")
+    training.finish(Stop(0.6))
     assert is_as_alone(training) and "the training begins again after" in training.said
 
 

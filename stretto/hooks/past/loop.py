@@ -45,6 +45,7 @@ from .saves import SavedModels
 from .skipping import Skipping
 from .stand_ins import StandIn
 from .step_calls import StepCalls
+from .weight_reads import WeightReads
 
 _UPDATES: Final = 16
 """With shared steps, the position of an interval is so many times its step, plus the earlier updates in that step."""
@@ -87,6 +88,7 @@ class LoopPast(Past):
         self._replay = Replay(self._verdict)
         self._own = own = OwnTensors(mode, rank, data.controller, modules, watch.variables)
         self._reads = Reads(mode, self._recorder, self._replay, self._verdict, own.kept)
+        own.operations.call = WeightReads(mode, self._recorder, self._replay, self._verdict, own.kept).call
         self._saves = SavedModels(mode, self._recorder, self._replay, self._verdict, rank.wait_for_checkpoints)
         may_mark = SKIPPING not in data.shortcuts.disabled
         results = None

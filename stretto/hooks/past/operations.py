@@ -29,6 +29,7 @@ from ..shared.torch_internals import (
     remove_function_mode,
     without_subclasses,
 )
+from .input_gradients import InputGradients
 from .kept import OUTPUTS, SAMPLES, WEIGHTS, KeptTensors
 from .mode import Mode
 
@@ -45,18 +46,23 @@ class LoopCalls(TorchFunctionMode):
     Attributes:
         reads_gradients: whether the loop has looked at a gradient between an update and the next backward pass.
         on_copy: gets the arguments and the results of any other call, while it is set.
+        call: makes a call, given its function, its name and its arguments.
     """
 
-    def __init__(self, mode: Mode, kept: KeptTensors, before_write: Callable[[list[Tensor]], None]) -> None:
+    def __init__(
+        self, mode: Mode, kept: KeptTensors, inputs: InputGradients, before_write: Callable[[list[Tensor]], None]
+    ) -> None:
         super().__init__()
         self._mode = mode
         self._kept = kept
+        self._inputs = inputs
         self._thread: int | None = None
         self._is_in_backward = False
         self._is_after_update = False
         self.reads_gradients = False
         self._before_write = before_write
         self.on_copy: Callable[[list[Tensor], list[Tensor]], None] | None = None
+        self.call: Callable[[Any, str, Any, Any], Any] = lambda func, _, args, kwargs: func(*args, **kwargs)
 
     def install(self) -> None:
         """The other handlers wait until there is a loop to follow."""
@@ -134,6 +140,7 @@ class LoopCalls(TorchFunctionMode):
         self._is_after_update = False
         with assigned(self, "_is_in_backward", True):
             self._call_unseen(proceed, *args, **kwargs)
+            self._call_unseen(self._inputs.after_backward)
 
     def _clip(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
         norm = self._call_unseen(proceed, *args, **kwargs)
@@ -170,15 +177,17 @@ class LoopCalls(TorchFunctionMode):
         targets = _list_targets(func, name, args, kwargs)
         if targets and not is_transforming():
             return self._write(func, name, args, kwargs, targets)
-        result = func(*args, **kwargs)
+        result = self.call(func, name, args, kwargs)
         if (results := _list_results(name, result)) and not is_transforming():
-            self.reads_gradients |= name == "grad" and self._is_after_update and func is not torch.autograd.grad
+            if name == "grad" and self._is_after_update and func is not torch.autograd.grad:
+                self.reads_gradients = True
+                self._inputs.on_late_read(args[0])
             self._on_call(name, args, kwargs, results)
         return result
 
     def _write(self, func: Any, name: str, args: Any, kwargs: Any, targets: list[Tensor]) -> Any:
         self._before_write(targets)
-        result = func(*args, **kwargs)
+        result = self.call(func, name, args, kwargs)
         with without_subclasses():
             self._kept.on_write(name, args, list_tensors((args, kwargs)), targets)
             self._tell_factors(name, args, kwargs, targets)

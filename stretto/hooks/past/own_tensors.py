@@ -20,6 +20,7 @@ from ..shared.unrecorded import unrecorded
 from ..step.controller import StepController
 from .former_saves import FormerNames
 from .gradient_state import GradientState
+from .input_gradients import InputGradients
 from .kept import OUTPUTS, WEIGHTS, KeptTensors, find_storage, identify_storages
 from .kept_values import KeptValues
 from .loop_state import LoopState, Received
@@ -44,7 +45,7 @@ class OwnTensors:
         self._modules = modules
         self._variables = variables
         self.kept = KeptTensors(self._list_model, lambda: mode.replays or not controller.orders.may_save)
-        self.operations = LoopCalls(mode, self.kept, self._before_write)
+        self.operations = LoopCalls(mode, self.kept, InputGradients(mode, self.kept, rank.verdict), self._before_write)
         variables.is_of_model = self.kept.is_of_model
         variables.is_written = self.kept.is_written
         self.former = FormerNames()

@@ -76,6 +76,10 @@ class Replay:
             self._verdict.fail(TOO_LARGE if IS_INCOMPLETE in self._values else OTHER_READS)
         return None
 
+    def has_kind(self, kind: str) -> bool:
+        """Return whether the present interval was recorded with any value of this kind."""
+        return kind in self._values
+
     def peek(self, kind: str) -> Any:
         return next(iter(self._values.get(kind, ())), None)
 
