@@ -94,6 +94,20 @@ UNSEEN = {
     optimizer = Averaging(model.parameters(), 0.01)
     kept = optimizer.average = torch.zeros(4, 4)
     """,
+    "sparse momentum": """
+    model = nn.Embedding(20, 4, sparse=True)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01, momentum=0.9)
+    def find_loss():
+        return model(torch.randint(20, (4,))).square().mean()
+    """,
+    "generator in the optimizer's state": """
+    class Noisy(torch.optim.SGD):
+        def step(self):
+            super().step()
+            generator = self.state[model[0].bias].setdefault("generator", torch.Generator().manual_seed(1))
+            model[0].bias.data += 0.01 * torch.randn(4, generator=generator)
+    optimizer = Noisy(model.parameters(), 0.01)
+    """,
     "optimizer with fewer steps": """
     fast, slow = (torch.optim.SGD(layer.parameters(), 0.01) for layer in model)
     def update():

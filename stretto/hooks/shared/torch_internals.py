@@ -29,6 +29,11 @@ def has_storage(x: Tensor) -> bool:
     return torch._C._has_storage(x)
 
 
+def list_sparse_parts(x: Tensor) -> list[Tensor]:
+    """Return the indices and the values of a sparse tensor, without coalescing it."""
+    return [x._indices(), x._values()]
+
+
 def has_addresses(device: torch.device) -> bool:
     """Return whether the tensors of a device are plain memory. Those of XLA and MPS are handles."""
     return device.type in ("cpu", "cuda", "xpu", torch._C._get_privateuse1_backend_name())
