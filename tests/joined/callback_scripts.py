@@ -128,7 +128,9 @@ def lightning(steps=40, place="folder", epochs=None, **fate):
         validations = 0
 
         def training_step(self, index):
-            return model(index)
+            outputs = model(index)
+            self.log("training_loss", outputs["loss"])
+            return outputs
 
         def validation_step(self, index):
             self.validations += 1
@@ -148,6 +150,7 @@ def lightning(steps=40, place="folder", epochs=None, **fate):
         max_epochs=epochs,
         accumulate_grad_batches=2,
         val_check_interval=10,
+        log_every_n_steps=5,
         callbacks=[KeepBest()],
         logger=pl.loggers.CSVLogger(f"out-{MACHINE}"),
         plugins=[LightningEnvironment()],

@@ -1,5 +1,7 @@
 """Each machine that may lead has the leader's rates and schedulers, and the state and files of its callbacks."""
 
+import csv
+import re
 import shutil
 import sys
 from functools import partial
@@ -82,6 +84,15 @@ def test_a_resume_ends_like_the_script_alone_also_on_a_machine_without_its_files
     ended = train(loop, ALL_REDUCE, **arguments)
     assert ended.code == 0 and "saved state" in ended.said and LACKS not in ended.said
     assert_same_result(alone(loop, **arguments), ended.saved(0), ended.saved(1))
+
+
+def test_a_log_of_lightning_gets_no_rows_from_a_replay(train, saved_runs):
+    assert train("lightning", ALL_REDUCE, "--restarts=0", steps=80, ends_at=73).code == 1
+    ended = train("lightning", ALL_REDUCE, steps=80)
+    saved = int(re.search(r"saved state, after step (\d+)", ended.said)[1])
+    with open("out-0/lightning_logs/version_1/metrics.csv") as log:
+        steps = [int(row["step"]) + 1 for row in csv.DictReader(log)]
+    assert 10 < saved <= min(steps) and max(steps) == 80
 
 
 @pytest.mark.proof

@@ -34,6 +34,7 @@ class Loggers:
         for kind in set(kinds) - self._patched:
             self._patched.add(kind)
             if any(base.__name__ in FILE_LOGGERS for base in kind.__mro__):
+                replace(kind, "log_metrics", self._write_unless_replayed)
                 continue
             for name in filter(partial(hasattr, kind), _WRITERS):
                 replace(kind, name, self._write)
@@ -54,6 +55,12 @@ class Loggers:
         while self._postponed:
             self._postponed.pop()()
         return original(*args, **kwargs)
+
+    def _write_unless_replayed(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """A machine that trains alone gets the files of its save, and so may write anything until then."""
+        controller = self._controller
+        shares_steps = controller.division.is_in_lockstep and not controller.training.is_alone
+        return None if shares_steps and not controller.orders.may_save else original(*args, **kwargs)
 
     def _write_or_postpone(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if not self._leader.is_here:
