@@ -126,7 +126,10 @@ def test_old_checkpoints_that_the_user_has_deleted_are_not_missed(script):
         script.write(f"epoch-{epoch}.pt", b"%d" % epoch)
     save = script.files.describe_save()
     os.remove("epoch-0.pt")
-    assert not script.restart(save) and not Path("epoch-0.pt").exists()
+    assert not script.restart(save) and not script.restart(script.files.describe_save())
+    assert [path.name for path in script.files.list_left_out()] == ["epoch-0.pt"]
+    script.files.put_back()
+    assert not Path("epoch-0.pt").exists()
 
 
 def test_changed_files_with_the_same_name_are_each_kept(script):

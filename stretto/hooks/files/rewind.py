@@ -5,6 +5,7 @@
 2. Whatever it writes while it replays is discarded.
 3. When it arrives at the save, it gets the files of that moment, under the names that it has chosen this time.
 4. A file of which that version is gone is marked. If the script reads it, or ends with it, the training begins again.
+   An old checkpoint that was left out or deleted counts only if the script reads it.
 
 Hiding only renames. If the command ends before it arrives, or at the next start after a power cut, the files return.
 """
@@ -24,13 +25,13 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from ..shared.attachments import FILES, Attachments
-from ..shared.checkpoints import is_checkpoint_name
+from ..shared.checkpoints import is_checkpoint_name, is_left_out
 from ..shared.saved_files import MAX_SETTINGS_BYTES, sample_digest
 from .config import TRACKERS
 from .databases import Databases
 from .journal import OUTPUT, WRITING_SECONDS, Journal, Written
 from .logs import LogEnd
-from .saved_versions import SavedFile, VersionFinder, begin_keeping, drop, is_wrong, mark_wrong
+from .saved_versions import SavedFile, VersionFinder, begin_keeping, drop, is_wrong, mark_left_out, mark_wrong
 from .undo_log import ARCHIVE, copy_file, detach, link_or_copy, list_open_files, make_archive, move_file, walk_files
 
 _VARYING: Final = re.compile(r"tmp\w{8}|[a-zA-Z]*\d[a-zA-Z\d]*")
@@ -78,12 +79,13 @@ class RunFiles:
         link = os.readlink(path) if stat.S_ISLNK(status.st_mode) else ""
         return SavedFile(
             **vars(one),
-            size=-1 if not link and is_wrong(path) else status.st_size,
+            size=-1 if not link and (is_wrong(path) or is_left_out(path)) else status.st_size,
             digest=self._digests[path][1],
             modified=status.st_mtime_ns,
             mode=stat.S_IMODE(status.st_mode),
             link=link,
             is_open=is_open and not one.is_stream,
+            is_left_out=not link and is_left_out(path),
         )
 
     def describe_save(self) -> dict[str, Any]:
@@ -224,6 +226,15 @@ class RunFiles:
             self._discard_replay(keeps=set())
             (journal.folder / "rewound").unlink()
         self._return_hidden()
+        self.remove_left_out()
+
+    def list_left_out(self) -> list[Path]:
+        self._journal.refresh()
+        return list(filter(is_left_out, self._journal.written))
+
+    def remove_left_out(self) -> None:
+        """Call it when the script has ended. Another program would take those empty files for checkpoints."""
+        _remove(*self.list_left_out())
 
     def _discard_replay(self, keeps: set[Path]) -> None:
         results = self._journal.list_results()
@@ -271,7 +282,7 @@ class RunFiles:
             with suppress(OSError):
                 (kept := self._journal.folder / "kept" / "0").mkdir(parents=True, exist_ok=True)
                 os.link(source, kept / f"{saved.digest}-{saved.modified}")
-        elif finder.is_dropped(path) or not saved.is_of_training:
+        elif saved.is_left_out or finder.is_dropped(path) or not saved.is_of_training:
             return
         else:
             mark_wrong(target)
@@ -282,6 +293,7 @@ class RunFiles:
         self._journal.refresh()
         finder = self._make_finder()
         files = ((path, one) for path, one in self._read(described).items() if not (one.is_folder or one.link))
+        files = ((path, one) for path, one in files if not one.is_left_out)
         missing = ((path, one) for path, one in files if not (finder.is_dropped(path) or one.begins(path)))
         return [path for path, one in missing if finder.find(path, one, self._place_of(path)) is None]
 
@@ -357,8 +369,10 @@ class RunFiles:
         unfit = []
         for path in sorted(files, key=lambda path: sources.get(path) == self._place_of(path)):  # (copies before moves)
             target = names.translate(path)
-            if sources.get(path) is None and finder.is_dropped(path):
+            if sources.get(path) is None and (files[path].is_left_out or finder.is_dropped(path)):
                 _remove(target, self._place_of(path))
+                if self._journal.config.is_only_machine:  # (another machine would copy it)
+                    mark_left_out(target, files[path].mode)
             elif target not in in_use:
                 self._restore_file(path, files[path], sources.get(path), target)
             elif not self._restore_open_file(files[path], sources[path], target):

@@ -20,6 +20,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Final
 
+from ..shared.checkpoints import LEFT_OUT_TIME
 from ..shared.saved_files import MAX_SETTINGS_BYTES, sample_digest
 from .journal import Journal, Written
 from .undo_log import copy_file, link_or_copy, walk_files
@@ -43,6 +44,7 @@ class SavedFile(Written):
         modified: in nanoseconds. It tells large files with the same digest apart.
         link: the target of a symbolic link.
         is_open: whether it is no log, and the script has yet to close it. Another thread may be writing it.
+        is_left_out: whether an empty file stands for it. See :func:`mark_left_out`.
     """
 
     size: int = 0
@@ -51,6 +53,7 @@ class SavedFile(Written):
     mode: int = 0o777
     link: str = ""
     is_open: bool = False
+    is_left_out: bool = False
 
     @property
     def written(self) -> Written:
@@ -93,6 +96,14 @@ def mark_wrong(path: Path) -> None:
         path.unlink(missing_ok=True)
         path.touch(0o600)
     os.utime(path, (_WRONG_TIME, _WRONG_TIME))
+
+
+def mark_left_out(path: Path, mode: int) -> None:
+    """Put an empty file in the place of a dropped one. The script may list and delete it, but not read it."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.unlink(missing_ok=True)
+    path.touch(mode)
+    os.utime(path, (LEFT_OUT_TIME, LEFT_OUT_TIME))
 
 
 def is_wrong(path: Path) -> bool:

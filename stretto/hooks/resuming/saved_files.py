@@ -15,14 +15,17 @@ from ..files.journal import Written
 from ..files.processes import CommandProcess
 from ..files.programs import find_named_files
 from ..files.saved_versions import is_wrong, mark_wrong
+from ..files.undo_log import resolve, walk_files
 from ..intercept import points
 from ..intercept.patch import Function, replace
 from ..shared import attachments
+from ..shared.checkpoints import is_left_out
 from ..shared.features import Feature
 from ..shared.import_watch import when_imported
 from ..shared.logging import logger
 
 _NO_FILES: Final[dict[str, Any]] = {"files": {}, "time": math.inf}
+_REMOVAL: Final = re.compile(r"\W*rm\b")
 
 
 class SavedFiles:
@@ -109,7 +112,8 @@ class SavedFiles:
         paths = find_named_files(command, kwargs.get("cwd"))
         paths = dict.fromkeys(self._watch.list_written_in(paths), False) | paths
         for path in paths:
-            self._before_read(path)
+            if not (_REMOVAL.match(str(command)) and is_left_out(path)):
+                self._before_read(path)
         return self._watch.following(paths)
 
     def describe(self) -> dict[str, Any]:
@@ -200,13 +204,17 @@ class SavedFiles:
             return [*self._process.files.list_wrong(), *filter(is_wrong, self._invented)]
 
     def _follow_wrong_files(self) -> None:
-        self._has_wrong_files = bool(self._list_wrong())
+        with self._watch.paused():
+            self._has_wrong_files = bool(self._list_wrong() or self._process.files.list_left_out())
         points.AUDIT.set(Feature.RESUME, self._on_event if self._has_wrong_files else None)
 
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         """To append to a file, or to change a part of it, keeps its content too."""
         if event == "open" and not arguments[2] & os.O_TRUNC:
             self._before_read(arguments[0])
+        elif event in ("os.rename", "os.link"):  # (it may become the final model)
+            for path in filter(is_left_out, walk_files(resolve(arguments[0], arguments[2]))):
+                self._before_read(path)
 
     def _load(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
         """safetensors raises no audit event."""
@@ -215,7 +223,9 @@ class SavedFiles:
 
     def _before_read(self, name: object) -> None:
         is_watched = self._has_wrong_files and not self._watch.is_paused
-        if is_watched and isinstance(name, (str, bytes, os.PathLike)) and is_wrong(path := Path(os.fsdecode(name))):
+        if not (is_watched and isinstance(name, (str, bytes, os.PathLike))):
+            return
+        if is_wrong(path := Path(os.fsdecode(name))) or is_left_out(path):
             self._fail_without_file(f"the script uses {_name([path])}, which cannot be restored")
 
     def _on_exit(self) -> None:
@@ -223,6 +233,9 @@ class SavedFiles:
         is_over = self._has_wrong_files and os.getpid() == self._pid and not self._process.has_failed
         if is_over and (wrong := self._list_wrong()):
             self._fail_without_file(f"{_name(wrong)} cannot be restored, and the script has not written that again")
+        if is_over:
+            with self._watch.paused():
+                self._process.files.remove_left_out()
 
     def _fail_without_file(self, reason: str) -> None:
         """Nothing hides a cache from the next start."""

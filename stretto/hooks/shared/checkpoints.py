@@ -13,16 +13,25 @@ from pathlib import Path
 from typing import Final
 
 _NAME: Final = re.compile(r"checkpoint-(\d+)|.+\.ckpt")
+LEFT_OUT_TIME: Final = 333_333_332
+"""The time of modification of an empty file that stands for an old checkpoint which the run no longer has."""
 
 
 def is_checkpoint_name(name: str) -> bool:
     return _NAME.fullmatch(name) is not None
 
 
+def is_left_out(path: str | Path) -> bool:
+    with suppress(OSError, ValueError):
+        return os.stat(path).st_mtime == LEFT_OUT_TIME
+    return False
+
+
 def list_checkpoints(folder: str | Path) -> list[str]:
     """Return their names, whether or not they are whole."""
     with suppress(OSError):
-        return sorted(filter(is_checkpoint_name, os.listdir(folder)))
+        paths = (Path(folder, name) for name in os.listdir(folder) if is_checkpoint_name(name))
+        return sorted(x.name for x in paths if not any(map(is_left_out, (x, x / "trainer_state.json", x / "meta.pt"))))
     return []
 
 
