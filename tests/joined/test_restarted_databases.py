@@ -4,12 +4,16 @@ import os
 import sqlite3
 import time
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 from stopped_jobs import Stop
 from stopped_jobs import jobs as jobs
 from stopped_jobs import real_pace_jobs as real_pace_jobs
+from test_run_files import script as script
 from test_same_training import say_last
+
+from stretto.hooks.files.databases import follow
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 
@@ -63,6 +67,33 @@ def test_a_table_has_each_row_once(jobs, mode, commits, stops):
     training = jobs(source=LOSSES.format(mode=mode, commits=commits))
     training.finish(*stops)
     assert has_rows_of_script_alone(training) and "begins again" not in training.said
+
+
+@pytest.mark.parametrize("mode", ["delete", "wal"])
+def test_opening_and_closing_long_after_the_last_write_is_no_write_of_another_job(script, mode):
+    def connect():
+        follow(database := sqlite3.Connection(path, isolation_level=None), bool, on_write)
+        database.execute(f"PRAGMA journal_mode={mode}")
+        database.execute("CREATE TABLE losses AS SELECT 1")
+        return database
+
+    def on_write(path, kind):
+        databases.before_upkeep(path) if kind == "other" else databases.before_write(path, 0, has_rows=False)
+
+    def wait():
+        for file in (*script.journal.folder.glob("databases/*/written"), *Path().glob("losses.db*")):
+            os.utime(file, (file.stat().st_mtime - 60,) * 2)
+
+    path = Path("losses.db").resolve()
+    databases = script.files.databases
+    with closing(connect()):
+        wait()
+        script.files.describe_save()
+    databases.rewind({})
+    assert not path.exists()
+    wait()
+    connect().close()
+    assert not databases.list_ahead(time.time())
 
 
 def test_the_rows_of_a_finished_process_stay(jobs):

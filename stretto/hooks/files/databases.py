@@ -26,12 +26,13 @@ from typing import Any, Final
 from zlib import crc32
 
 from ..shared.attachments import FINISHED, Attachments
-from .journal import OUTPUT, WRITING_SECONDS, Journal
-from .saved_versions import place_for_save
+from .journal import OUTPUT, Journal
+from .saved_versions import list_kept, place_for_save
 from .undo_log import list_open_files, move_file
 from .versions import keep_mode, temporary_beside
 
 _MAX_BYTES: Final = 64 << 20
+_COMMIT_SECONDS: Final = 5.0
 _WAIT_SECONDS: Final = 1.0
 _NOTING_SECONDS: Final = 0.5
 _DONE: Final = 101
@@ -41,7 +42,7 @@ _OF_MLFLOW: Final = "latest_metrics"
 _WRITE: Final = re.compile(
     r"(?:\s|--[^\n]*\n|/\*.*?\*/)*"
     r"(?:(?P<rows>INSERT|REPLACE|UPDATE|DELETE|WITH\b.*\)\s*(?:INSERT|REPLACE|UPDATE|DELETE)\s)"
-    r"|(?P<tables>CREATE(?!\s+TEMP)|DROP|ALTER)|(?P<end>COMMIT|END|VACUUM))",
+    r"|(?P<tables>CREATE(?!\s+TEMP)|DROP|ALTER)|(?P<other>COMMIT|END|VACUUM|ANALYZE|PRAGMA))",
     re.IGNORECASE | re.DOTALL,
 )
 
@@ -70,9 +71,23 @@ class Databases:
         """A write that comes long after the command's last one is that of another program."""
         folder = self._folder_of(path)
         own = _time_of(folder / "written")
-        if own and max(_time_of(path), _time_of(Path(f"{path}-wal"), min_size=1)) > own + WRITING_SECONDS:
-            (folder / "shared").touch()
+        if own and _find_last_write(path) > own + _COMMIT_SECONDS and not (folder / "shared").exists():
+            (folder / ("written" if self._was_only_closed(path, own) else "shared")).touch()
         return (folder / "shared").exists()
+
+    def _was_only_closed(self, path: Path, written_at: float) -> bool:
+        """Closing a database moves its write-ahead log into it, at any time after the last write."""
+        copies = list_kept(self._journal, path, since=written_at) if _has_log(path) else []
+        return any(_count_rows(copy) == _count_rows(path) for copy in copies)
+
+    def _is_of_tracker(self, path: Path) -> bool:
+        """The first connection after a kill repairs the database, which is no write of another program."""
+        self._is_shared(path)
+        before = _time_of(path)
+        is_tracker = _is_tracker(path)
+        if _time_of(path) != before:
+            (self._folder_of(path) / "written").touch()
+        return is_tracker
 
     def _count_finished(self) -> int:
         return len(Attachments(self._journal.config.attachments).read(FINISHED) or ())
@@ -91,7 +106,7 @@ class Databases:
         found = []
         for path in sorted(self._journal.databases):
             is_new = (first := self._find_first(path)) is not None and _count_rows(first) == {}
-            if (is_new or (self._folder_of(path) / "rows").exists()) and not _is_tracker(path):
+            if (is_new or (self._folder_of(path) / "rows").exists()) and not self._is_of_tracker(path):
                 found.append(path)
         return found
 
@@ -109,12 +124,17 @@ class Databases:
         for mark in ("written", "rows")[: 1 + has_rows]:
             (folder / mark).touch()
 
+    def before_upkeep(self, path: Path) -> None:
+        """Call it before a change that needs no rewinding by itself, as by a commit or a setting."""
+        self._journal.refresh()
+        if path in self._journal.databases and not self._is_shared(path):
+            (self._folder_of(path) / "written").touch()
+
     def before_exit(self) -> None:
-        """Closing a database moves its write-ahead log into it."""
-        for path in filter(os.path.exists, self._journal.databases):
+        """Python is going to close the connections."""
+        for path in list(self._journal.databases):
             with suppress(OSError):
-                if not self._is_shared(path):
-                    (self._folder_of(path) / "written").touch()
+                self.before_upkeep(path)
 
     def would_repeat_rows(self, path: Path, *, is_of_training: bool) -> bool:
         """Return whether a replay finds its rows in a database. A setup may prepare a large one at each start."""
@@ -230,15 +250,14 @@ class Databases:
             later.unlink(missing_ok=True)
 
 
-def follow(connection: Any, counts: Callable[[Path], bool], on_write: Callable[[Path, bool], None]) -> None:
-    """Call ``on_write`` before the writes of a new connection, with its file and with whether they change rows."""
-    noted_at: dict[str | None, float] = {}
+def follow(connection: Any, counts: Callable[[Path], bool], on_write: Callable[[Path, str], None]) -> None:
+    """Call ``on_write`` before the writes of a new connection, with its file and their group in ``_WRITE``."""
+    noted_at: dict[str, float] = {}
 
     def on_statement(statement: str) -> None:
         kind = found.lastgroup if (found := _WRITE.match(statement)) else None
-        is_write = kind is not None and (kind != "end" or bool(noted_at))
-        if is_write and time.monotonic() > noted_at.get(kind, 0.0) + _NOTING_SECONDS:
-            on_write(path, kind == "rows")
+        if kind and time.monotonic() > noted_at.get(kind, 0.0) + _NOTING_SECONDS:
+            on_write(path, kind)
             noted_at[kind] = time.monotonic()
 
     with suppress(_sqlite().Error), closing(_sqlite().Cursor(connection)) as cursor:
@@ -247,9 +266,14 @@ def follow(connection: Any, counts: Callable[[Path], bool], on_write: Callable[[
             connection.set_trace_callback(on_statement)
 
 
-def _time_of(path: Path, min_size: int = 0) -> float:
+def _find_last_write(path: Path) -> float:
+    """A connection that only reads may create empty files."""
+    return max((_time_of(file) for file in (path, Path(f"{path}-wal")) if _measure(file)), default=0.0)
+
+
+def _time_of(path: Path) -> float:
     with suppress(OSError):
-        return path.stat().st_mtime if _measure(path) >= min_size else 0.0
+        return path.stat().st_mtime
     return 0.0
 
 
@@ -273,6 +297,12 @@ def _list_tables(path: Path) -> list[str]:
         return []
     with _connect(path) as database:
         return [name for (name,) in database.execute("SELECT name FROM sqlite_master WHERE type='table' AND rootpage")]
+
+
+def _has_log(path: Path) -> bool:
+    with suppress(_sqlite().Error), _connect(path) as database:
+        return bool(database.execute("PRAGMA journal_mode").fetchone() == ("wal",))
+    return False
 
 
 def _is_tracker(path: Path) -> bool:

@@ -17,8 +17,6 @@ from .logs import LogEnds
 
 OUTPUT: Final = "{output}"
 """Stands for the folder of ``--output`` in the name of a file."""
-WRITING_SECONDS: Final = 2.0
-"""The command writes a small file in this time."""
 _KEEPS_FOLDERS: Final = "keeps-folders"
 _NUMBER: Final = re.compile(r"\d+")
 _DATA_BYTES: Final = 1 << 20

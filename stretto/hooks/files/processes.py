@@ -142,16 +142,17 @@ class CommandProcess:
         parts = Path(self.watch.journal.name_of(path)).parts
         return self.watch.may_be_result(path) and not any(part.startswith(".") for part in parts)
 
-    def _before_database_write(self, path: Path, has_rows: bool) -> None:
-        """What a loader writes is a cache, unless the loop writes that database too."""
+    def _before_database_write(self, path: Path, kind: str) -> None:
+        """What a loader writes is a cache."""
         databases = self.files.databases
         is_of_loader = self.watch.is_loading or _is_data_worker()
         with self.watch.paused(), suppress(OSError):
-            if is_of_loader and path not in self.watch.journal.databases:
+            if is_of_loader or kind == "other":
+                databases.before_upkeep(path)
                 return
-            if has_rows and databases.would_repeat_rows(path, is_of_training=self.watch.step > 0):
+            if kind == "rows" and databases.would_repeat_rows(path, is_of_training=self.watch.step > 0):
                 self.on_repeated_write(path)
-            databases.before_write(path, self.number, has_rows=has_rows)
+            databases.before_write(path, self.number, has_rows=kind == "rows")
 
     # The end of a training process
 

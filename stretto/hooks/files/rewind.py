@@ -29,13 +29,14 @@ from ..shared.checkpoints import is_checkpoint_name, is_left_out
 from ..shared.saved_files import MAX_SETTINGS_BYTES, sample_digest
 from .config import TRACKERS
 from .databases import Databases
-from .journal import OUTPUT, WRITING_SECONDS, Journal, Written
+from .journal import OUTPUT, Journal, Written
 from .logs import LogEnd
 from .saved_versions import SavedFile, VersionFinder, begin_keeping, drop, is_wrong, mark_left_out, mark_wrong
 from .undo_log import ARCHIVE, copy_file, detach, link_or_copy, list_open_files, make_archive, move_file, walk_files
 
 _VARYING: Final = re.compile(r"tmp\w{8}|[a-zA-Z]*\d[a-zA-Z\d]*")
 """Matches the parts of a name that may be a date, a number or a random text."""
+_WRITING_SECONDS: Final = 2.0
 _HIDDEN: Final = "hidden"
 
 
@@ -193,7 +194,7 @@ class RunFiles:
 
     def _list_changed_by_others(self) -> list[Path]:
         """The runs of a sweep may all update one table. The command itself writes a small file in a moment."""
-        since = self._journal.last_write + WRITING_SECONDS
+        since = self._journal.last_write + _WRITING_SECONDS
         files = (path for path, one in self._journal.list_results().items() if not one.is_stream and path.is_file())
         return [path for path in files if path.stat().st_size <= MAX_SETTINGS_BYTES and path.stat().st_mtime > since]
 

@@ -120,6 +120,12 @@ def place_for_save(journal: Journal, saved_at: float, path: Path) -> Path:
     return journal.folder / "kept" / f"{_RECENT}{saved_at!r}" / path.relative_to("/")
 
 
+def list_kept(journal: Journal, path: Path, since: float) -> list[Path]:
+    """Return the versions of a path that the saves after this time have."""
+    places = (place_for_save(journal, saved_at, path) for saved_at in _list_recent(journal) if saved_at > since)
+    return list(filter(os.path.isfile, places))
+
+
 def end_keeping(journal: Journal, but: Collection[float]) -> None:
     """Drop the versions that only other saves describe than those of these times."""
     for saved_at, folder in _list_recent(journal).items():
