@@ -17,7 +17,7 @@ def cut_power(job):
     job.wait()
     for process in found:
         with suppress(psutil.NoSuchProcess):
-            while process.status() != psutil.STATUS_ZOMBIE:
+            while process.status() != psutil.STATUS_ZOMBIE or process.num_threads() > 1:  # (a thread keeps the locks)
                 time.sleep(0.005)
 
 
