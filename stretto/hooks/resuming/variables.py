@@ -355,7 +355,8 @@ def _fill(own: Any, value: Any, is_written: Callable[[Tensor], bool]) -> Any:
     if type(own) is type(value) is list:
         return [*(_fill(x, y, is_written) for x, y in zip(own, value, strict=False)), *value[len(own) :]]
     if isinstance(own, dict) and isinstance(value, dict):
-        value.update({key: _fill(own[key], item, is_written) for key, item in value.items() if key in own})
+        for key in value.keys() & own.keys():  # (a Counter's update() would add)
+            value[key] = _fill(own[key], value[key], is_written)
     return value
 
 
