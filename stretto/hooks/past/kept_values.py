@@ -43,7 +43,7 @@ class KeptValues:
     """The values of the tensors that ``kept`` has labeled. Call its methods without subclasses.
 
     Args:
-        list_covered: returns the ``id`` of each storage that is saved in another way, as those of modules are.
+        list_covered: returns the ``id`` of each storage that is saved with its module, or must not be read.
 
     Attributes:
         lacks_room: whether the last description has left out outputs that the loop is likely to use.

@@ -49,7 +49,7 @@ class OwnTensors:
         variables.is_of_model = self.kept.is_of_model
         variables.is_written = self.kept.is_written
         self.former = FormerNames()
-        self._values = KeptValues(self.kept, self._list_model, controller.training)
+        self._values = KeptValues(self.kept, self._list_covered, controller.training)
         self.gradients = GradientState(rank)
         self._state = LoopState(rank, variables, self._values, self.gradients)
         self.awaited: Received | None = None
@@ -68,6 +68,11 @@ class OwnTensors:
     def _list_model(self) -> set[int]:
         with without_subclasses():
             return identify_storages(self._list_model_tensors())
+
+    @unrecorded
+    def _list_covered(self) -> set[int]:
+        with without_subclasses():
+            return self._list_model() | identify_storages(self._modules.list_unreadable())
 
     def _list_model_tensors(self) -> Iterator[Tensor]:
         for one in self._modules:

@@ -163,6 +163,15 @@ class Modules:
             contents.note_parameters()
             contents.is_of_set_up |= begins_training
 
+    def list_unreadable(self) -> list[Tensor]:
+        """Return the tensors whose memory may be unmapped, as that of an inference engine is."""
+        found: list[Tensor] = []
+        for _, module, top in self._find_paths():
+            if (contents := self._contents.get(id(module))) is None or not contents.belongs:
+                tensors = (*own_parameters(module).values(), *own_buffers(module).values())
+                found += [x for x in tensors if x is not None and (is_engine(top) or _has_foreign_memory(x))]
+        return found
+
     def name_parameters(self) -> list[tuple[str, Tensor]]:
         """Return those that are safe to read, each once, with its path from the class of its outermost module.
 
