@@ -90,7 +90,7 @@ def run(join, monkeypatch, tmp_path):
 def test_the_result_of_turns_also_names_the_measurements_before_them():
     state = RunState(global_step=900, sharing=Sharing(turns_since=600, has_paired_batches=True))
     config = RunConfig(options=Options(), machines=2)
-    said = summarize_model(state, config, has_all_data=True, has_false_past=False, explains=True)
+    said = summarize_model(state, config, has_all_data=True, explains=True)
     assert "took turns from step 600" in said and "combined two batches" in said
 
 

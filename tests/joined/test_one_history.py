@@ -139,7 +139,7 @@ def test_the_history_outlives_each_script(train, loop, resumes, mode):
     ended = train(
         loop, *MODES[mode], "--share=1,1", *["--output=out-{machine}"] * resumes, dies_at=(5, 40), **arguments
     )
-    assert ended.code == 0 and ended.said.count("has caught up, and") == 2 and "skipped eval" not in ended.said
+    assert ended.code == 0 and ended.said.count("has caught up, and") == 2 and "it lacks" not in ended.said
     assert_same_history(result := ended.saved(0), ended.saved(1), "weights")
     assert result["steps"] == int(re.findall(r"\d+", result["best"])[0]) + 30 * (4 if loop == "trainer" else 5)
     if loop == "trainer":

@@ -59,7 +59,7 @@ def test_a_loop_stops_in_its_own_epoch_with_its_own_best_model(tmp_path):
         launcher.kill()
         pause.write_text("0")
         assert join("e,f", "--resume").wait(2 * PATIENCE) == 0
-        assert "It matches" in lab.output and "may have a wrong" not in lab.output
+        assert "It matches" in lab.output and "supply the result" not in lab.output
         lab.check_nothing_runs("ef")
 
     subprocess.run([*command, "alone"], cwd=home, env=os.environ | {"OMP_NUM_THREADS": "1"}, check=True)
