@@ -74,6 +74,8 @@ def wait_for_return(machine):
 def default(monkeypatch):
     """One machine trains, and no turns begin, once the steps cannot be shared. The clock decides nothing."""
     scripted_policy.share_if_possible(monkeypatch)
+    monkeypatch.setattr("stretto.joined.machine.disk._ASKING_SECONDS", 1e9)
+    monkeypatch.setattr("stretto.joined.machine.saving.Saver.is_due", False)
 
 
 def compare(join, fault, **arguments):

@@ -95,7 +95,8 @@ def large_model(monkeypatch):
 @pytest.mark.network
 @pytest.mark.slow
 @pytest.mark.usefixtures("large_model")
-def test_rounds_inside_an_epoch_copy_no_weights_and_a_restarted_script_still_gets_them(compare):
+def test_rounds_inside_an_epoch_copy_no_weights_and_a_restarted_script_still_gets_them(compare, monkeypatch):
+    monkeypatch.setattr("stretto.joined.machine.saving.Saver.is_due", False)
     both = compare(loop="plain", samples=640, failure="restart", failure_at=90)
     both.assert_equal()
     assert both.said.index("only checksums") < both.said.index("has caught up") < both.said.rindex("only checksums")
