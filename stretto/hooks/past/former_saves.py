@@ -1,4 +1,4 @@
-"""Finds the tensors that a save of version 0.4.0 has of a loop, by the names that they have there.
+"""Finds the tensors that a save of version 0.3.0 or 0.4.0 has of a loop, by the names that they have there.
 
 Such a save has the latest outputs and batches, and the copies of a ``state_dict``.
 """

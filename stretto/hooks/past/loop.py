@@ -238,8 +238,10 @@ class LoopPast(Past):
             self._recorder.add(BATCH_SIZES, self._data.slices.count_rows(current))
 
     def _follow_former_save(self) -> None:
-        if self._resumption is not None and self._resumption.former_outputs is not None:
-            self._own.follow_former_save(self._resumption.former_outputs)
+        """A save of version 0.3.0 has no attachments, and so no outputs, but may have copies of the weights."""
+        outputs = None if self._resumption is None else self._resumption.former_outputs
+        if outputs is not None or (self._resumption is not None and not self._mode.has_save):
+            self._own.follow_former_save(outputs or {})
             points.STATE_DICT.set(Feature.REPLAY, self._take_state)
 
     def _take_state(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
