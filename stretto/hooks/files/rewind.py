@@ -266,9 +266,10 @@ class RunFiles:
         finder = self._make_finder()
         for path, one in saved.items():
             target = names.translate(path)
-            if one.is_folder:
+            if one.is_folder and not target.exists():
                 _make_folder(target, one.mode)
-            elif not one.begins(target) and (until or not one.is_stream):
+                self._journal.add("written", target, Written(is_folder=True, step=one.step))
+            elif not one.is_folder and not one.begins(target) and (until or not one.is_stream):
                 self._show_file(path, one, finder, target)
         for path, place in self._list_hidden().items() if until else ():
             if path not in self._journal.written and place.lstat().st_mtime < until:
