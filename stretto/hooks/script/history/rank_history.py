@@ -111,7 +111,7 @@ class RankHistory:
             state, logs, *callbacks = json.loads(self._leader.share_ending(""))
             framework.load_state_dict(state, logs)
             if callbacks:  # (a run that an earlier release has saved has none)
-                self._own.adopt_callbacks(callbacks[0])
+                self._own.adopt_callbacks(callbacks[0], has_variables=self._own.past.has_finished_model)
         elif self._controller.orders.may_save:
             self._own.check_files(has_ended=True)
             ending = [framework.state_dict(), framework.logs, self._own.describe_callbacks()]
