@@ -54,6 +54,26 @@ def test_a_moving_average_that_compiled_code_updates_is_computed_again(jobs):
     assert is_as_alone(training) and "the training begins again after" in training.said
 
 
+def test_data_workers_never_load_pseudo_labels_that_a_replay_has_skipped(jobs):
+    source = """
+        torch.manual_seed(0)
+        model, x = nn.Linear(4, 1), torch.randn(80, 4)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        for epoch in range(3):
+            with torch.no_grad():
+                data = torch.utils.data.TensorDataset(x, model(x.flip(1)))
+            for inputs, labels in torch.utils.data.DataLoader(data, 4, num_workers=1):
+                (model(inputs) - labels).square().mean().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                pass_moment()
+        torch.save(model.state_dict(), "out/model.pt")
+    """
+    training = jobs(source=source)
+    training.finish(Stop(0.8))
+    assert is_as_alone(training) and "its data workers have a dataset of earlier outputs" in training.said
+
+
 OPTIMIZED = """
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 1))
     optimizer = torch.optim.Adam(model.parameters(), 0.01)

@@ -43,7 +43,7 @@ from .recorded_variables import RecordedVariables
 from .replay import WITH_GRADIENT, Replay
 from .saves import SavedModels
 from .skipping import Skipping
-from .stand_ins import StandIn
+from .stand_ins import StandIn, is_stand_in
 from .step_calls import StepCalls
 from .weight_reads import WeightReads
 
@@ -128,6 +128,7 @@ class LoopPast(Past):
         if self._resumption is not None:
             self._mode.has_save = self._resumption.has_save
             self._resumption.trust = self._own.trust
+            self._resumption.loaders.is_unknown = is_stand_in
             self._resumption.list_copies = self._own.list_copies
         self._data.slices.find_recorded_sizes = lambda step: self._find_recorded(step, BATCH_SIZES)
 

@@ -30,7 +30,7 @@ from ..shared.features import Feature
 from ..shared.unrecorded import unrecorded
 from .generators import States, get_states, set_states
 from .readings import PassPlace, Reading
-from .samples import are_close, measure, take_samples
+from .samples import are_close, list_contents, measure, take_samples
 
 _KEPT_SOURCES: Final = 6
 _KEPT_BATCHES: Final = 4
@@ -127,6 +127,9 @@ class LoaderStates:
     Args:
         is_alone: tells whether the script computes all of each step.
         on_difference: is called if a replay has other indices or another batch than the save has seen.
+
+    Attributes:
+        is_unknown: tells whether a tensor of a replay lacks its true values.
     """
 
     def __init__(
@@ -146,6 +149,8 @@ class LoaderStates:
         self._starting = WeakSet[DataLoader[Any]]()
         self._samples: dict[int, list[Tensor]] = {}
         self._fetches = WeakKeyDictionary[Any, int]()
+        self.is_unknown: Callable[[object], bool] = lambda _: False
+        self._with_unknown_data = WeakSet[DataLoader[Any]]()
 
     def install(self) -> None:
         points.LOADER_ITER.set(Feature.RESUME, self._iterate)
@@ -163,6 +168,11 @@ class LoaderStates:
     @is_replaying.setter
     def is_replaying(self, value: bool) -> None:
         self._draws.is_replaying = value
+
+    @property
+    def has_workers_with_unknown_data(self) -> bool:
+        """Whether workers have copied a dataset of replayed outputs. Nothing would notice that they use those."""
+        return bool(self._with_unknown_data)
 
     def describe(self) -> dict[int, Any]:
         for source, samples in self._samples.items():
@@ -208,6 +218,8 @@ class LoaderStates:
             self._readings[loader._iterator] = reading
         if not reading.is_in_thread:
             GENERATORS.add(source.number, find_generators(dataset=loader.dataset, collate_fn=loader.collate_fn))
+        if self.is_replaying and loader.num_workers and any(map(self.is_unknown, list_contents(loader.dataset))):
+            self._with_unknown_data.add(loader)
         former = self._passes.get(source.number)
         if not (self.is_replaying or reading.is_in_thread):
             self._replace_pass(reading, loader, former)

@@ -31,6 +31,7 @@ from .trainings import FinishedTrainings, Place
 from .variables import Variables
 
 _PROGRESS_SECONDS: Final = 10.0
+_UNKNOWN_DATA: Final = "its data workers have a dataset of earlier outputs. Load that with num_workers=0"
 _OTHER_BATCH: Final = "its loader yields other batches than before. Let it keep no state but generators"
 
 
@@ -56,7 +57,7 @@ class Resumption:
         self._modules = modules
         self._process = process
         self.variables = variables
-        self._loaders = LoaderStates(data, process.watch, lambda: self.is_alone, self._on_other_batch)
+        self.loaders = LoaderStates(data, process.watch, lambda: self.is_alone, self._on_other_batch)
         self._files = SavedFiles(process, self._is_inventing, rank.verdict.fail)
         self._trainings = FinishedTrainings(rank, modules, process, self._describe_end, self._list_copies)
         self._saved: dict[str, Any] | None = None
@@ -77,7 +78,7 @@ class Resumption:
         self.former_outputs: dict[str, Tensor] | None = None
 
     def install(self) -> None:
-        self._loaders.install()
+        self.loaders.install()
         self._files.install()
         points.NEW_OPTIMIZER.set(Feature.RESUME, self._on_optimizer)
         points.FIRST_UPDATE.set(Feature.RESUME, self._before_first_update)
@@ -92,7 +93,7 @@ class Resumption:
         self._rank.verdict.train_again = self._process.train_again
         self._data.loading.on_obstacle = self.warn_of_loading
         self._rank.process = self._process.name if self._process.may_have_others else ""
-        self._loaders.is_replaying = self.has_save
+        self.loaders.is_replaying = self.has_save
 
     @property
     def is_alone(self) -> bool:
@@ -121,7 +122,7 @@ class Resumption:
         """By now, the script knows its rank."""
         self._trainings.foresee()
         self._saved = saved = self._read_state()
-        self._loaders.foresee(saved["loaders"])
+        self.loaders.foresee(saved["loaders"])
         self.former_outputs = saved.get("outputs")
         self._rank.own_state.own_shuffle = saved["shuffle"]
 
@@ -244,7 +245,7 @@ class Resumption:
             "place": (*self._place, not self._rank.is_sync_in_step),
             "generators": get_states(with_devices=True),
             "shuffle": self._data.shuffle.describe(),
-            "loaders": self._loaders.describe(),
+            "loaders": self.loaders.describe(),
         }
         try:
             with self._process.watch.paused():
@@ -265,10 +266,12 @@ class Resumption:
         if (*self._place, not is_in_step) < saved["place"]:
             return
         is_late = (*self._place, not is_in_step) > saved["place"]
-        self.is_replaying = self.is_exact = self._loaders.is_replaying = False
+        self.is_replaying = self.is_exact = self.loaders.is_replaying = False
         self._ending = None
         self._must_restore_again = False
         self._saved = {"place": saved["place"]}
+        if self.loaders.has_workers_with_unknown_data:
+            self._rank.verdict.fail(_UNKNOWN_DATA)
         self._files.restore(self._rank.number == 0, self._rank.wait_for_ranks)
         if is_late:
             return

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from typing import Any, Final
 
 import torch
 from torch import Tensor
+from torch.utils.data import Dataset
 
 from ..calls.trees import list_tensors
 from ..shared.torch_internals import has_storage, without_dispatch_modes, without_modes, without_subclasses
@@ -15,6 +17,8 @@ from ..shared.torch_internals import has_storage, without_dispatch_modes, withou
 _NUMEL: Final = 512
 _MAX_TENSORS: Final = 8
 TOLERANCE: Final = 1e-3
+_DEPTH: Final = 5
+_FIRST_ITEMS: Final = 4
 
 
 def take_samples(tree: Any) -> list[Tensor]:
@@ -44,3 +48,16 @@ def are_close(one: Sequence[float], other: Sequence[float], tolerance: float = T
         math.isclose(a, b, rel_tol=tolerance, abs_tol=1e-6) or not (math.isfinite(a) or math.isfinite(b))
         for a, b in pairs
     )
+
+
+def list_contents(x: object, depth: int = _DEPTH) -> Iterator[object]:
+    """Yield what a dataset and the datasets in it hold. Of a long container, only the first items count."""
+    yield x
+    if isinstance(x, Dataset):
+        parts: Iterable[object] = getattr(x, "__dict__", {}).values()
+    elif isinstance(x, (list, tuple, dict)):
+        parts = islice(x.values() if isinstance(x, dict) else x, _FIRST_ITEMS)
+    else:
+        return
+    for part in parts if depth else ():
+        yield from list_contents(part, depth - 1)
