@@ -9,6 +9,7 @@ import ctypes
 import os
 import signal
 import sys
+import threading
 from contextlib import suppress
 from types import ModuleType
 from typing import Any, Final
@@ -54,7 +55,21 @@ def hold_signals() -> None:
     numbers = [number for number in (*_OF_JOB, ENDS_WORKERS) if signal.getsignal(number) == signal.SIG_DFL]
     for number in numbers:
         _handle(number, on_signal)
+    _block_during_forks(numbers)
     when_imported("multiprocessing.process", lambda module: replace(module.BaseProcess, "_bootstrap", begin_work))
+
+
+def _block_during_forks(numbers: list[int]) -> None:
+    """Python discards a signal that reaches a handler of a new process before ``fork()`` has returned."""
+    former = threading.local()
+
+    def block() -> None:
+        former.mask = signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+
+    def unblock() -> None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, former.mask)
+
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=unblock)
 
 
 def _handle(number: int, handler: Function) -> None:
