@@ -332,7 +332,8 @@ def test_a_restarted_script_does_not_find_its_own_checkpoint(join, step):
 @pytest.mark.parametrize("feature", ["averages", "finds_rate"])
 def test_weight_averaging_and_the_rate_finder_of_lightning_outlast_a_crash(join, feature):
     pytest.importorskip("lightning")
-    assert "begins again" not in compare(join, "lightning", (53,), "It matches", **{feature: True})
+    said = compare(join, "lightning", (53,), "It matches", **{feature: True})
+    assert "begins again" not in said
 
 
 def test_weights_that_a_hook_keeps_come_back(join):
