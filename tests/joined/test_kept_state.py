@@ -74,6 +74,36 @@ def test_data_workers_never_load_pseudo_labels_that_a_replay_has_skipped(jobs):
     assert is_as_alone(training) and "its data workers have a dataset of earlier outputs" in training.said
 
 
+EDITED = """
+    torch.manual_seed(0)
+    teacher, x = nn.Linear(4, 1), torch.randn(8, 4)
+    for _ in make_steps(teacher, 20):
+        {inside}
+    with torch.no_grad():
+        before = teacher(x)
+        {after}
+        labels = teacher(x)
+    for _ in make_steps(student := nn.Linear(4, 1), 40):
+        student.bias.data += 0.01 * (before + teacher(x).detach() + labels).mean()
+"""
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    ("inside", "after"),
+    [
+        ("nn.utils.vector_to_parameters(0.9 * teacher.weight.flatten().detach(), [teacher.weight])", "pass"),
+        ("teacher.weight.data.mul_(0.9)", "teacher.weight.data.mul_(0.5)"),
+        ("pass", "teacher.weight[0, :2] *= 0.5"),
+    ],
+    ids=["in each step", "in each step and afterward", "afterward"],
+)
+def test_a_finished_training_whose_loop_edits_the_weights_is_not_trained_again(jobs, inside, after):
+    training = jobs(source=EDITED.format(inside=inside, after=after))
+    training.finish(Stop(0.7))
+    assert is_as_alone(training) and "begins again" not in training.said
+
+
 OPTIMIZED = """
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 1))
     optimizer = torch.optim.Adam(model.parameters(), 0.01)

@@ -72,16 +72,10 @@ class LoneResults:
     def on_result(self, kind: str, result: Any) -> Any:
         """A replay may compute an output, but with other weights."""
         if self._mode.replays:
-            if kind == "output" and self._mode.has_save and self._may_mark and not self._is_exact:
+            if kind == "output" and self._mode.has_save and self._may_mark and not self._mode.is_exact:
                 mark(result)
             self._former.restore(kind, result)
         return result
-
-    @property
-    def _is_exact(self) -> bool:
-        """The script may have loaded a file that is not the run's."""
-        self._mode.is_exact &= self._resumption.is_exact
-        return self._mode.is_exact
 
 
 def list_shapes(tree: Any) -> list[list[int]] | None:

@@ -127,6 +127,8 @@ class LoopPast(Past):
             self._output.watch_logs()
         if self._resumption is not None:
             self._mode.has_save = self._resumption.has_save
+            self._mode.has_finished_model = lambda: self.has_finished_model
+            self._own.editing_weights = self._resumption.editing_weights
             self._resumption.trust = self._own.trust
             self._resumption.loaders.is_unknown = is_stand_in
             self._resumption.list_copies = self._own.list_copies
@@ -200,7 +202,6 @@ class LoopPast(Past):
 
     def _after_sync(self) -> None:
         self._mode.is_alone = self._resumption is not None and self._resumption.is_alone
-        self._mode.is_exact = self._resumption is not None and self._resumption.is_exact
         if not self._is_in_lockstep:
             if not self._data.is_repeating:
                 self._end_replay()

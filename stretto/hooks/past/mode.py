@@ -20,11 +20,12 @@ class Mode:
         skips: whether a replay returns stand-ins instead of computing.
         skipped_steps: how many further steps it is going to skip; None if it skips only an evaluation.
         whole_batch: the samples of the script's latest batch, if that is an uncut one of a replayed training.
-        is_alone, has_save, is_exact: see :class:`~stretto.hooks.resuming.resumption.Resumption`.
+        is_alone, has_save: see :class:`~stretto.hooks.resuming.resumption.Resumption`.
     """
 
     is_in_optimizer: Callable[[], bool]
     is_in_callback: Callable[[], bool] = bool
+    has_finished_model: Callable[[], bool] = bool
     thread: int | None = None
     replays: bool = False
     has_replayed: bool = False
@@ -33,7 +34,11 @@ class Mode:
     whole_batch: int | None = None
     is_alone: bool = False
     has_save: bool = False
-    is_exact: bool = False
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether a replay is between a finished training and the next one, and has the weights of that moment."""
+        return self.has_finished_model()
 
     @property
     def is_in_loop(self) -> bool:

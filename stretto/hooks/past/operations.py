@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from inspect import isfunction
 from threading import get_ident
 from typing import Any, Final
@@ -41,7 +41,7 @@ _UNSEEN: Final = (
 
 
 class LoopCalls(TorchFunctionMode):
-    """The function mode, and the handlers that take it away. ``before_write`` gets what the loop is about to change.
+    """The function mode, and the handlers that take it away. ``writing`` surrounds each change of some tensors.
 
     Attributes:
         reads_gradients: whether the loop has looked at a gradient between an update and the next backward pass.
@@ -50,7 +50,11 @@ class LoopCalls(TorchFunctionMode):
     """
 
     def __init__(
-        self, mode: Mode, kept: KeptTensors, inputs: InputGradients, before_write: Callable[[list[Tensor]], None]
+        self,
+        mode: Mode,
+        kept: KeptTensors,
+        inputs: InputGradients,
+        writing: Callable[[list[Tensor]], AbstractContextManager[None]],
     ) -> None:
         super().__init__()
         self._mode = mode
@@ -60,7 +64,7 @@ class LoopCalls(TorchFunctionMode):
         self._is_in_backward = False
         self._is_after_update = False
         self.reads_gradients = False
-        self._before_write = before_write
+        self._writing = writing
         self.on_copy: Callable[[list[Tensor], list[Tensor]], None] | None = None
         self.call: Callable[[Any, str, Any, Any], Any] = lambda func, _, args, kwargs: func(*args, **kwargs)
 
@@ -186,11 +190,11 @@ class LoopCalls(TorchFunctionMode):
         return result
 
     def _write(self, func: Any, name: str, args: Any, kwargs: Any, targets: list[Tensor]) -> Any:
-        self._before_write(targets)
-        result = self.call(func, name, args, kwargs)
-        with without_subclasses():
-            self._kept.on_write(name, args, list_tensors((args, kwargs)), targets)
-            self._tell_factors(name, args, kwargs, targets)
+        with self._writing(targets):
+            result = self.call(func, name, args, kwargs)
+            with without_subclasses():
+                self._kept.on_write(name, args, list_tensors((args, kwargs)), targets)
+                self._tell_factors(name, args, kwargs, targets)
         return result
 
     def _on_call(self, name: str, args: Any, kwargs: Any, results: list[Tensor]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
@@ -34,6 +35,7 @@ class OwnTensors:
 
     Attributes:
         awaited: the state that has come, until the script is at its place.
+        editing_weights: surrounds a plain loop's change of so many trained tensors.
     """
 
     def __init__(
@@ -45,7 +47,7 @@ class OwnTensors:
         self._modules = modules
         self._variables = variables
         self.kept = KeptTensors(self._list_model, lambda: mode.replays or not controller.orders.may_save)
-        self.operations = LoopCalls(mode, self.kept, InputGradients(mode, self.kept, rank.verdict), self._before_write)
+        self.operations = LoopCalls(mode, self.kept, InputGradients(mode, self.kept, rank.verdict), self._writing)
         variables.is_of_model = self.kept.is_of_model
         variables.is_written = self.kept.is_written
         self.former = FormerNames()
@@ -57,6 +59,9 @@ class OwnTensors:
         self._intervals = 0
         """Those since the script has begun to train other tensors."""
         self._trained_count = 0
+        self._trained: set[int] | None = None
+        """The ``id`` of the trained tensors and of their storages, once this interval has needed them."""
+        self.editing_weights: Callable[[int], AbstractContextManager[None]] = lambda _: nullcontext()
         self._weights: list[tuple[Tensor, Tensor]] = []
         """The run's weights, once a replay has edited them."""
 
@@ -88,6 +93,7 @@ class OwnTensors:
     def begin_interval(self, position: int) -> None:
         self.kept.begin_interval(position)
         self.former.begin_interval(position)
+        self._trained = None
         self._intervals = self._intervals + 1 if self._trained_count == len(self._rank.trained_tensors) else 1
         self._trained_count = len(self._rank.trained_tensors)
         if self._intervals.bit_count() == 1:  # (ever more rarely)
@@ -99,16 +105,29 @@ class OwnTensors:
             buffers = [x for one in self._modules for key, x in one.buffers.items() if one.has_changed(key, x)]
             self.kept.add_trained([*buffers, *self._list_optimized()])
 
-    @unrecorded
-    def _before_write(self, targets: list[Tensor]) -> None:
+    def _writing(self, targets: list[Tensor]) -> AbstractContextManager[None]:
+        with unrecorded, without_subclasses():
+            if not (count := self._count_trained(targets)):
+                return nullcontext()
+            self._keep_weights()
+        return self.editing_weights(count) if self._mode.is_in_loop else nullcontext()
+
+    def _count_trained(self, tensors: list[Tensor]) -> int:
+        """Most loops write none, and so never pay for the search. A framework has no intervals."""
+        is_plain = not self._controller.training.is_run_by_trainer
+        candidates = [x for x in tensors if not is_plain or x.requires_grad or self.kept.is_trained(x)]
+        if not candidates:
+            return 0
+        if self._trained is None or not is_plain:
+            trained = self._rank.trained_tensors.values()
+            self._trained = {*map(id, trained), *identify_storages(trained)}
+        return sum(id(x) in self._trained or id(find_storage(x)) in self._trained for x in candidates)
+
+    def _keep_weights(self) -> None:
         """The run's weights have the edits of the finished steps already, such as a clamp, or a swap for an average."""
         is_ahead = self._controller.orders.latest.is_active and (self._mode.replays or self.awaited is not None)
-        if not is_ahead or self._weights:
-            return
-        with without_subclasses():
-            trained = list(self._rank.trained_tensors.values())
-            if not identify_storages(targets).isdisjoint(identify_storages(trained)):
-                self._weights = [(p, local_part(p).to("cpu", copy=True)) for p in trained]
+        if is_ahead and not self._weights:
+            self._weights = [(p, local_part(p).to("cpu", copy=True)) for p in self._rank.trained_tensors.values()]
 
     # The save
 

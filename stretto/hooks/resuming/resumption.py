@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import cache
 from typing import Any, Final
 
@@ -62,6 +63,8 @@ class Resumption:
         self._trainings = FinishedTrainings(rank, modules, process, self._describe_end, self._list_copies)
         self._saved: dict[str, Any] | None = None
         self._ending: dict[str, Any] | None = None
+        self._awaited_edits: int | None = None
+        """After how many edits the weights are those of the finished training."""
         self._must_restore_again = False
         self._attached_at: Place | None = None
         self._attached_variables: set[str] = set()
@@ -154,12 +157,25 @@ class Resumption:
             self._trainings.before_loading(module)
         return proceed(module, *args, **kwargs)
 
+    @contextmanager
+    def editing_weights(self, count: int) -> Iterator[None]:
+        """Inside, a plain loop writes so many trained tensors."""
+        with unrecorded:
+            self._restore_again()
+            if self.is_alone and not self.is_replaying:
+                self._trainings.before_edit()
+        yield
+        self._trainings.edits += count
+        with unrecorded:
+            self._restore_if_due()
+
     # Each update
 
     @unrecorded
     def _after_update(self) -> None:
         self._process.watch.pid = os.getpid()
         self._process.watch.step = self._controller.counter.global_step
+        self._trainings.begin_interval()
         self._arrive_if_due(is_in_step=True)
         if self.is_replaying:
             self._pass_end()
@@ -170,17 +186,24 @@ class Resumption:
 
     def _pass_end(self) -> None:
         self._ending = ending = self._trainings.read(self._place)
-        self.is_exact = self._must_restore_again = ending is not None and ending["is_exact"]
+        self.is_exact = self._must_restore_again = False
+        self._awaited_edits = ending.get("edits", 0) if ending is not None and ending["is_exact"] else None
         if ending is None:
             return
         set_states(ending["generators"])
-        if self.is_exact:
-            self.trust(self._trainings.restore_tensors(ending["place"]))
-            self.is_exact = not self.variables.adopt(ending["variables"])
-            points.MODULE_CALL.set(Feature.RESUME, self._on_module)
+        self._restore_if_due()
         is_plain = not self._controller.training.is_run_by_trainer  # (a plain loop writes the later ones itself)
         files = ending.get("files", {}).items()
         self._files.show({name: one for name, one in files if not is_plain or one["step"] < self._place[0]})
+
+    def _restore_if_due(self) -> None:
+        if self._ending is None or self._awaited_edits != self._trainings.edits:
+            return
+        self._awaited_edits = None
+        self._must_restore_again = True
+        self.trust(self._trainings.restore_tensors(self._ending["place"]))
+        self.is_exact = not self.variables.adopt(self._ending["variables"])
+        points.MODULE_CALL.set(Feature.RESUME, self._on_module)
 
     def _restore_again(self) -> None:
         """The loop may have updated a moving average since its last step, which the copy includes."""

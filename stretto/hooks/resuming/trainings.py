@@ -1,8 +1,9 @@
 """Keeps the models of a script's finished trainings, such as a teacher or an earlier fold, for the code after them.
 
 A training has ended once another optimizer makes its first step. By then the script may have dropped or overwritten
-the model, so that is copied at the first sign of an end: its death, ``load_state_dict()``, or a new optimizer. A replay
-takes the copy after the same step, and computes all that follows, up to the next training.
+the model, so that is copied at the first sign of an end: its death, ``load_state_dict()``, more edits of the weights
+than after any earlier step, or a new optimizer. A replay takes the copy after the same step and the same number of
+edits, and computes all that follows, up to the next training.
 """
 
 from __future__ import annotations
@@ -42,6 +43,9 @@ class FinishedTrainings:
 
     ``describe`` gets the place of an end, and returns the script's files and variables. ``list_copies`` returns
     the loop's copies of its weights.
+
+    Attributes:
+        edits: how many trained tensors the loop has written since its last update, as by a clamp.
     """
 
     def __init__(
@@ -60,6 +64,9 @@ class FinishedTrainings:
         self._describe = describe
         self._last: tuple[Place, States, int] | None = None
         """The latest update, the generators after it, and the count of writes to the weights."""
+        self.edits = 0
+        self._most_edits: int | None = None
+        """Those after any earlier step of this training."""
         self._at_end: States | None = None
         self._ending: dict[str, Any] | None = None
         self._copied_at = -_ROUTINE_STEPS
@@ -79,6 +86,11 @@ class FinishedTrainings:
     def _count_writes(self) -> int:
         return sum(map(count_writes, self._rank.trained_tensors.values()))
 
+    def begin_interval(self) -> None:
+        """Call it after each update, also in a replay."""
+        self._most_edits = None if self._last is None else max(self.edits, self._most_edits or 0)
+        self.edits = 0
+
     # While the script trains
 
     def after_update(self, place: Place) -> None:
@@ -94,6 +106,10 @@ class FinishedTrainings:
         if not is_routine and not self._rank.trained_ids.isdisjoint(map(id, module.parameters())):
             self.copy_model(limit=_MAX_EARLY_BYTES)
 
+    def before_edit(self) -> None:
+        if self.edits == self._most_edits:
+            self.copy_model(limit=_MAX_EARLY_BYTES)
+
     def on_death(self, contents: Contents) -> None:
         if self._ending is None and not self._rank.trained_ids.isdisjoint(map(id, contents.parameters.values())):
             self.copy_model([contents], _MAX_EARLY_BYTES)
@@ -105,14 +121,15 @@ class FinishedTrainings:
             return
         place, generators, writes = self._last
         self._copied_at = place[0]
-        self._ending = {"place": place, "generators": generators, "is_exact": False}
+        self._ending = {"place": place, "generators": generators, "edits": self.edits, "is_exact": False}
         with without_subclasses(), torch.no_grad(), self._watch.paused(), suppress(OSError):
             self._attachments.remove(self._unconfirmed)
             found = {name: (x, fingerprint(x)) for name, x in self._list_tensors(place, dying).items()}
             new = {name: x for name, (x, marks) in found.items() if self._known.get(name) != marks}
             self._copied = {name: found[name][1] for name in new}
             self._ending |= self._describe(place) | {"size": sum(x.nbytes for x in new.values())}
-            if self._ending["size"] <= limit and writes == self._count_writes():
+            has_seen_all_edits = self._count_writes() <= writes + self.edits
+            if self._ending["size"] <= limit and has_seen_all_edits:
                 write_attachment(self._attachments, self._unconfirmed, new)
                 self._ending["is_exact"] = self._ending["variables"] is not None
 
