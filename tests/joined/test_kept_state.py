@@ -243,6 +243,89 @@ UNSEEN = {
     model.append(Recurrent())
     model[2].state = State(torch.zeros(8, 40_000))
     """,
+    "average in TorchScript": """
+    @torch.jit.script
+    def average(means: list[torch.Tensor], weights: list[torch.Tensor]):
+        for mean, weight in zip(means, weights):
+            mean.data.lerp_(weight.data, 0.1)
+    kept = [p.detach().clone() for p in model.parameters()]
+    def find_loss():
+        average(kept, list(model.parameters()))
+        return model(torch.randn(8, 4)).square().mean()
+    """,
+    "results of TorchScript": """
+    @torch.jit.script
+    def square(y):
+        return y.square()
+    def find_loss():
+        kept.append((y := square(model(torch.randn(8, 4)))).detach())
+        return y.mean()
+    """,
+    "attributes of a scripted model": """
+    class Centered(nn.Linear):
+        def forward(self, x):
+            self.calls += 1
+            self.center = 0.9 * self.center + 0.1 * self.bias.detach()
+            return nn.functional.linear(x, self.weight, self.bias - self.center) * (1 + 1 / self.calls)
+    model = Centered(4, 1)
+    vars(model).update(calls=0, center=torch.zeros(1))
+    model = torch.jit.script(model)
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    """,
+    "generator and counter in an argument": """
+    class Noise:
+        generator = None
+    class Noisy(nn.Linear):
+        def forward(self, x, noise):
+            noise.calls += 1
+            return super().forward(x + torch.randn(x.shape, generator=noise.generator) / noise.calls)
+    model, noise = Noisy(4, 1), Noise()
+    noise.generator, noise.calls = torch.Generator().manual_seed(1), 0
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    def find_loss():
+        return model(torch.randn(8, 4), noise).square().mean()
+    """,
+    "list as an argument": """
+    class Noting(nn.Linear):
+        def forward(self, x, notes):
+            notes.append((y := super().forward(x)).mean().item())
+            return y
+    model = Noting(4, 1)
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    def find_loss():
+        return model(torch.randn(8, 4), kept).square().mean()
+    """,
+    "generator in an object of the optimizer": """
+    import argparse
+    class Noisy(torch.optim.SGD):
+        def step(self):
+            super().step()
+            model[0].bias.data += 0.01 * torch.randn(4, generator=self.noise.generator)
+    optimizer = Noisy(model.parameters(), 0.01)
+    optimizer.noise = argparse.Namespace(generator=torch.Generator().manual_seed(1))
+    """,
+    "late hook of a parameter": """
+    def find_loss():
+        if step == 20:
+            model[0].weight.register_hook(lambda gradient: kept.append(gradient.norm().item()))
+        return model(torch.randn(8, 4)).square().mean()
+    """,
+    "hook of an output": """
+    def find_loss():
+        (y := model(torch.randn(8, 4))).register_hook(lambda gradient: kept.append(gradient.norm().item()))
+        return y.square().mean()
+    """,
+    "list as a hook": """
+    def find_loss():
+        (y := model(torch.randn(8, 4))).register_hook(kept.append)
+        return y.square().mean()
+    """,
+    "thread that uses no weights": """
+    from concurrent.futures import ThreadPoolExecutor
+    pool = ThreadPoolExecutor(1)
+    def find_loss():
+        return model(pool.submit(torch.sin, torch.randn(8, 4)).result()).square().mean()
+    """,
     "late hook": """
     def find_loss():
         if step == 10:
@@ -280,6 +363,24 @@ UNSAVED = {
         model(x := torch.randn(8, 4, requires_grad=True)).square().mean().backward()
         optimizer.step()
         kept.append(x.grad.norm().item())
+    """,
+    "average in another thread": """
+    from concurrent.futures import ThreadPoolExecutor
+    pool = ThreadPoolExecutor(1)
+    kept = torch.zeros(4, 4)
+    def find_loss():
+        pool.submit(lambda: kept.data.lerp_(model[0].weight.data, 0.1)).result()
+        return model(torch.randn(8, 4)).square().mean()
+    """,
+    "selection by weights and batches": """
+    class Stream(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return iter(torch.randn(400, 4))
+    batches = iter(torch.utils.data.DataLoader(Stream(), 8))
+    def find_loss():
+        x = next(batches)
+        kept.append(len(x[x @ model[0].weight[0].detach() > 0.1]))
+        return model(x).square().mean()
     """,
     "number of distinct weights": """
     def find_loss():

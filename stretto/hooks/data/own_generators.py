@@ -34,6 +34,14 @@ def find_generators(**roots: object) -> dict[str, Any]:
     return dict(found.values())
 
 
+def find_held_generators(x: object, depth: int = 2) -> dict[str, Any]:
+    """Return those of any device among the attributes of an object, and among theirs, each by its path."""
+    if isinstance(x, KINDS):
+        return {} if isinstance(x, random.SystemRandom) else {"": x}
+    inner = list(read_attributes(x).items()) if depth and not issubclass(type(x), _LEAVES) else ()
+    return {f".{name}{path}": one for name, y in inner for path, one in find_held_generators(y, depth - 1).items()}
+
+
 def list_parts(roots: Iterable[tuple[str, object]]) -> Iterator[tuple[str, Any]]:
     """Yield these objects and those inside them, the nearest first."""
     queue = deque((f" {name}", x) for name, x in roots if not issubclass(type(x), _LEAVES))

@@ -134,6 +134,16 @@ ZERO_GRAD = Point(
 NEW_MODULE = Event("torch.nn:Module.__init__", order=[Feature.MODULES, Feature.DATA])
 COPIED_MODULE = Event("torch.nn:Module.__setstate__", order=[Feature.MODULES, Feature.DATA])
 COMPILE = Point("torch:compile", order=[Feature.KEPT])  # A compiled function is called as a model is.
+SCRIPTED_CALL = Point(  # No mode sees inside TorchScript.
+    "torch._C:ScriptFunction.__call__", "torch._C:ScriptMethod.__call__", order=[Feature.KEPT], is_eager_only=True
+)
+THREAD_RUN = Point("threading:Thread._bootstrap_inner", order=[Feature.KEPT])  # Subclasses replace run().
+BACKWARD_HOOK = Point(
+    *(f"torch:Tensor.register_{kind}" for kind in ("hook", "post_accumulate_grad_hook")),
+    *(f"torch.nn:Module.register_{kind}_hook" for kind in ("backward", "full_backward", "full_backward_pre")),
+    order=[Feature.VARIABLES],
+    is_eager_only=True,
+)
 EVAL = Point("torch.nn:Module.eval", order=[Feature.ONE_MODEL], is_eager_only=True)
 STATE_DICT = Point(
     "torch.nn:Module.state_dict", order=[Feature.FRAMEWORKS, Feature.ONE_MODEL, Feature.REPLAY], is_eager_only=True

@@ -111,7 +111,7 @@ class KeptTensors:
     """
 
     def __init__(self, list_model: Callable[[], Collection[int]], is_replaying: Callable[[], bool]) -> None:
-        self._is_replaying = is_replaying
+        self.is_replaying = is_replaying
         self._list_model = list_model
         self._model: Collection[int] | None = None
         self._tensors: dict[int, Entry] = {}
@@ -260,7 +260,7 @@ class KeptTensors:
 
     def _add_label(self, entry: Entry, label: tuple[_Calls, int], origin: int) -> None:
         entry.origin |= origin
-        entry.is_replayed = self._is_replaying()
+        entry.is_replayed = self.is_replaying()
         entry.labels.append(label)
         if len(entry.labels) > _MAX_LABELS:
             del entry.labels[1]

@@ -125,6 +125,7 @@ class LoopPast(Past):
         self._rank.own_state.tensors.list_state = self._pack_state
         if self._rank.leader.is_restarted:
             self._output.watch_logs()
+            self._own.threads.install()
         if self._resumption is not None:
             self._mode.has_save = self._resumption.has_save
             self._mode.has_finished_model = lambda: self.has_finished_model

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Iterator, Mapping
 from enum import Enum
 from functools import partial
@@ -16,27 +15,28 @@ from torch import Tensor, nn
 
 from ..calls.trees import map_leaves
 from ..data import generators
+from ..data.own_generators import find_held_generators
 from ..script.history.attribute_values import write_value
 from ..script.rank import Rank
 from ..shared.torch_internals import list_sparse_parts
 
-# These stand in the place of an object's attributes.
 _SPARSE: Final = "sparse tensor"
-_GENERATOR: Final = "generator state"
+"""Stands in the place of an object's attributes."""
+_GENERATORS: Final = "generators"
 
 
 def describe_nested(rank: Rank) -> dict[str, Any]:
     """Return them by optimizer and parameter. Of an object, such as a projector, return the attributes."""
-    found = {}
+    found: dict[str, Any] = {}
     for name, _, state in _list_states(rank):
         nested = {key: x for key, x in state.items() if not isinstance(x, Tensor) and type(x) not in (int, float)}
         values = _select(nested)
         objects = {key: _select(vars(x)) for key, x in nested.items() if key not in values and _is_object(x)}
-        objects |= {key: {_GENERATOR: generators.encode(generators.peek(x))} for key, x in nested.items() if _draws(x)}
         objects |= {key: {_SPARSE: _split(x)} for key, x in state.items() if type(x) is Tensor and x.is_sparse}
         if values or objects:
             found[name] = values, objects
-    return found
+    drawn = {name: generators.encode(generators.peek(one)) for name, one in _list_generators(rank).items()}
+    return found | {_GENERATORS: drawn}
 
 
 def adopt_nested(rank: Rank, described: Mapping[str, Any]) -> list[str]:
@@ -51,13 +51,24 @@ def adopt_nested(rank: Rank, described: Mapping[str, Any]) -> list[str]:
                 state[key] = torch.sparse_coo_tensor(
                     indices, items, shape, device=items.device, check_invariants=False, is_coalesced=is_coalesced
                 )
-            elif _GENERATOR in attributes and _draws(state.get(key)):
-                generators.write(state[key], attributes[_GENERATOR])
             elif _is_object(state.get(key)):
                 vars(state[key]).update(attributes)
             else:
                 lacking.append(f"the {key} of its optimizer")
+    own = _list_generators(rank)
+    for name, drawn in described.get(_GENERATORS, {}).items():
+        if name in own:
+            generators.write(own[name], drawn)
+        else:
+            lacking.append("a generator of its optimizer")
     return lacking
+
+
+def _list_generators(rank: Rank) -> dict[str, Any]:
+    holders: dict[str, object] = {str(rank.find_number(optimizer)): optimizer for optimizer in rank.optimizers}
+    for name, _, state in _list_states(rank):
+        holders |= {f"{name} {key}": x for key, x in state.items() if not isinstance(x, Tensor)}
+    return {name + path: one for name, x in holders.items() for path, one in find_held_generators(x).items()}
 
 
 def _list_states(rank: Rank) -> Iterator[tuple[str, Tensor, dict[Any, Any]]]:
@@ -73,12 +84,8 @@ def _split(x: Tensor) -> list[Any]:
     return [*list_sparse_parts(x.detach()), list(x.shape), x.is_coalesced()]
 
 
-def _draws(x: object) -> bool:
-    return isinstance(x, generators.KINDS) and not isinstance(x, random.SystemRandom)
-
-
 def _is_object(x: object) -> bool:
-    return hasattr(x, "__dict__") and not (callable(x) or isinstance(x, Enum))
+    return hasattr(x, "__dict__") and not (callable(x) or isinstance(x, (Enum, *generators.KINDS)))
 
 
 def _select(entries: Mapping[Any, Any]) -> dict[str, Any]:

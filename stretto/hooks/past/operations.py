@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from inspect import isfunction
 from threading import get_ident
 from typing import Any, Final
@@ -32,6 +33,7 @@ from ..shared.torch_internals import (
 from .input_gradients import InputGradients
 from .kept import OUTPUTS, SAMPLES, WEIGHTS, KeptTensors
 from .mode import Mode
+from .stand_ins import is_stand_in, mark
 
 _KEEPS_VALUES: Final = frozenset(("requires_grad_", "detach_", "share_memory_"))
 _UNSEEN: Final = (
@@ -91,6 +93,7 @@ class LoopCalls(TorchFunctionMode):
         points.BEFORE_UPDATE.set(Feature.KEPT, self.leave)
         points.MODULE_CALL.set(Feature.KEPT, self._call_module)
         points.BACKWARD.set(Feature.KEPT, self._backward)
+        points.SCRIPTED_CALL.set(Feature.KEPT, self._call_scripted)
         points.CLIP_NORM.set(Feature.KEPT, self._clip)
         points.BATCH.set(Feature.KEPT, self._on_batch)
         points.NEXT_BATCH.set(Feature.KEPT, self._draw_batch)
@@ -140,6 +143,23 @@ class LoopCalls(TorchFunctionMode):
         self._call_unseen(self._on_results, "compiled", result, OUTPUTS)
         return result
 
+    def _call_scripted(self, proceed: Function, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if not self._is_following:
+            return proceed(function, *args, **kwargs)
+        return self._call_unseen(self._follow_scripted, partial(proceed, function), args, kwargs)
+
+    def _follow_scripted(self, function: Function, args: Any, kwargs: Any) -> Any:
+        """It may change any tensor that it gets, also through ``data``, which leaves no trace."""
+        inputs = list_tensors((args, kwargs))
+        with self._writing(inputs):
+            result = function(*args, **kwargs)
+            with without_subclasses():
+                kept = self._kept
+                own = [x for x in inputs if not (kept.is_of_model(x) or x.requires_grad or is_stand_in(x))]
+                kept.on_write("scripted", args, inputs, own)
+                kept.on_call("scripted", args, inputs, list_tensors(result))
+        return mark(result) if any(map(is_stand_in, inputs)) else result
+
     def _backward(self, proceed: Function, /, *args: Any, **kwargs: Any) -> None:
         self._is_after_update = False
         with assigned(self, "_is_in_backward", True):
@@ -178,11 +198,11 @@ class LoopCalls(TorchFunctionMode):
         if torch.compiler.is_compiling() or not self._mode.is_in_script:
             return func(*args, **kwargs)
         name = name_of(func)
-        targets = _list_targets(func, name, args, kwargs)
+        targets = list_targets(func, name, args, kwargs)
         if targets and not is_transforming():
             return self._write(func, name, args, kwargs, targets)
         result = self.call(func, name, args, kwargs)
-        if (results := _list_results(name, result)) and not is_transforming():
+        if (results := list_results(name, result)) and not is_transforming():
             if name == "grad" and self._is_after_update and func is not torch.autograd.grad:
                 self.reads_gradients = True
                 self._inputs.on_late_read(args[0])
@@ -211,7 +231,7 @@ class LoopCalls(TorchFunctionMode):
             points.WEIGHT_FACTORS.fire(name, factors)
 
 
-def _list_targets(func: Any, name: str, args: Any, kwargs: Any) -> list[Tensor]:
+def list_targets(func: Any, name: str, args: Any, kwargs: Any) -> list[Tensor]:
     """Return the tensors whose values a call changes. The functions of ``nn.init`` name theirs."""
     if name == "__set__":
         return list_tensors(args[0]) if func.__self__.__name__ == "data" else []
@@ -221,7 +241,7 @@ def _list_targets(func: Any, name: str, args: Any, kwargs: Any) -> list[Tensor]:
     return [] if target is None else list_tensors(target)
 
 
-def _list_results(name: str, result: Any) -> list[Tensor]:
+def list_results(name: str, result: Any) -> list[Tensor]:
     if type(result) is Tensor:
         return [result]
     return [] if name == "tolist" else list_tensors(result)

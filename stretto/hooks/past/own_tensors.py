@@ -27,6 +27,7 @@ from .kept_values import KeptValues
 from .loop_state import LoopState, Received
 from .mode import Mode
 from .operations import LoopCalls
+from .other_threads import OtherThreads
 from .stand_ins import unmark
 
 
@@ -48,6 +49,7 @@ class OwnTensors:
         self._variables = variables
         self.kept = KeptTensors(self._list_model, lambda: mode.replays or not controller.orders.may_save)
         self.operations = LoopCalls(mode, self.kept, InputGradients(mode, self.kept, rank.verdict), self._writing)
+        self.threads = OtherThreads(mode, self.kept, rank.verdict, self._writing)
         variables.is_of_model = self.kept.is_of_model
         variables.is_written = self.kept.is_written
         self.former = FormerNames()
@@ -191,6 +193,8 @@ class OwnTensors:
             self._adopt_scalers()
         if not self._values.end_replay(WEIGHTS | OUTPUTS if self._has_adopted else WEIGHTS):
             self._rank.verdict.fail(LOST_TENSOR)
+        if self._has_adopted:
+            self.threads.end_replay()
         self._weights = []
         self._has_adopted = False
         self.awaited = None

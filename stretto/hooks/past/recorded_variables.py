@@ -24,10 +24,12 @@ class RecordedVariables:
         self._watch = watch
         self._step: tuple[Callable[[], None], dict[str, Any]] | None = None
 
-    def call_model(self, module: nn.Module, call: Callable[[Any], Any], shapes: Any) -> Any:
+    def call_model(
+        self, module: nn.Module, call: Callable[[Any], Any], arguments: Sequence[object], shapes: Any
+    ) -> Any:
         """Return ``call(shapes)``, which skips or computes this model."""
         counts = self._count_items()
-        result = self._watch.call_model(module, lambda: call(shapes))
+        result = self._watch.call_model(module, lambda: call(shapes), arguments)
         self._follow_changes(counts)
         return result
 

@@ -16,7 +16,7 @@ from ..calls.call import Call, asks_for_shape, find_target, ignores_values, name
 from ..calls.effects import read_effects
 from ..calls.outputs import Outputs, can_imitate, is_plain
 from ..calls.trees import leaves, list_tensors, map_leaves
-from ..data.generators import KINDS
+from ..data.own_generators import find_held_generators
 from ..data.random_streams import describe_generators, keeping_generators
 from ..data.rank_data import RankData
 from ..intercept.patch import assigned
@@ -29,8 +29,8 @@ from .replay import Replay
 from .stand_ins import SMALL, connect, imitate, keep_small, mark, unmark
 
 _UNRECORDED_READS: Final = {"equal", "allclose", "is_nonzero", "item", "tolist", "numpy", "__index__", "__dlpack__"}
-_VALUES: Final = {*_UNRECORDED_READS, *(f"__{name}__" for name in ("array", "float", "int", "bool", "contains"))}
-_READS: Final = {*_VALUES, "__format__", "__repr__", "__reduce_ex__"}
+VALUES: Final = {*_UNRECORDED_READS, *(f"__{name}__" for name in ("array", "float", "int", "bool", "contains"))}
+_READS: Final = {*VALUES, "__format__", "__repr__", "__reduce_ex__"}
 _FOR_GRADIENTS: Final = ("requires_grad_", "retain_grad", "register_hook", "__set__")
 _ALWAYS_MADE: Final = (
     "requires_grad_",
@@ -103,7 +103,7 @@ class Skipping:
         has_wrong_shape = any(_HAS_WRONG_SHAPE in vars(x) for x in stand_ins)
         if self._mode.is_in_loop and (name in _UNRECORDED_READS or (has_wrong_shape and asks_for_shape(name))):
             self._verdict.fail(UNSEEN_READ.format(f"Tensor.{name}"))
-        if name in _VALUES and self._mode.thread not in (None, get_ident()):
+        if name in VALUES and self._mode.thread not in (None, get_ident()):
             self._verdict.fail(UNSEEN_READ.format("another thread"))
         try:
             if not uses_values:
@@ -210,8 +210,8 @@ class Skipping:
 
 
 def _has_generator(arguments: Any) -> bool:
-    """Only the call itself advances a generator that it is given."""
-    return any(isinstance(x, KINDS) for x in leaves(arguments))
+    """Only the call itself advances a generator that it is given, also inside an object."""
+    return any(find_held_generators(x) for x in leaves(arguments) if not isinstance(x, (Tensor, int, float)))
 
 
 def _repack(result: Any, args: Any) -> Any:

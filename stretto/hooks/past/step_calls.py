@@ -87,7 +87,8 @@ class StepCalls:
         with unrecorded:
             if not is_model or is_transforming():
                 return proceed(module, *args, **kwargs)
-            call = partial(self._variables.call_model, module, partial(self._call_model, proceed, module, args, kwargs))
+            compute = partial(self._call_model, proceed, module, args, kwargs)
+            call = partial(self._variables.call_model, module, compute, (*args, *kwargs.values()))
             with self._draws.paused():
                 return self._results.on_model(module, call) if self._results and self._mode.is_alone else call(None)
 

@@ -19,7 +19,7 @@ from .kept import OUTPUTS, SAMPLES, WEIGHTS, KeptTensors
 from .mode import Mode
 from .record import Recorder
 from .replay import Replay
-from .stand_ins import StandIn, is_stand_in
+from .stand_ins import StandIn, is_stand_in, mark
 
 _COMPARING: Final = ("equal", "allclose", "is_nonzero", "__contains__")
 _GROUPING: Final = ("unique", "unique_consecutive", "bincount")
@@ -47,21 +47,32 @@ class WeightReads:
             return self._check_result(name, func(*args, **kwargs), list_tensors((args, kwargs)))
         with without_subclasses():
             masks = {id(x): self._follow_mask(x) for x in _list_masks(name, args, kwargs) if self._is_of_weights([x])}
+            if name != "sum":
+                mark([x for x in _list_masks(name, args, kwargs) if self._is_invented([x])])
         if masks and self._mode.replays:
             args, kwargs = map_leaves(lambda x: masks.get(id(x), x), (args, kwargs))
         return func(*args, **kwargs)
 
     def _is_of_weights(self, tensors: list[Tensor]) -> bool:
         """What follows from outputs or batches is left to the stand-ins."""
+        return self._combine_origins(tensors) == WEIGHTS
+
+    def _is_invented(self, tensors: list[Tensor]) -> bool:
+        """Return whether a replay has computed these from real batches, but with the weights of another step."""
+        return self._mode.replays and not self._mode.is_exact and self._combine_origins(tensors) == WEIGHTS | SAMPLES
+
+    def _combine_origins(self, tensors: list[Tensor]) -> int:
         origin = 0
         for x in tensors:
             if type(x) not in (Tensor, nn.Parameter, StandIn) or x.layout is not torch.strided or x.is_meta:
-                return False
+                return 0
             origin |= self._kept.find_origin(x)
-        return origin & (WEIGHTS | OUTPUTS | SAMPLES) == WEIGHTS
+        return origin & (WEIGHTS | OUTPUTS | SAMPLES)
 
     def _check_result(self, name: str, result: Any, inputs: list[Tensor]) -> Any:
         with without_subclasses():
+            if name in _COMPARING and self._is_invented(inputs):
+                self._verdict.fail(UNSEEN_READ.format(f"Tensor.{name}"))
             if not self._is_of_weights(inputs):
                 return result
             if name in _COMPARING:

@@ -36,11 +36,16 @@ class VariableWatch:
         """The hooks of the process at a model's last call, and the most that this has had."""
         self._steps = WeakKeyDictionary[Optimizer, tuple[int, list[str]]]()
         """The number of an optimizer's watched steps, and the variables that those may change."""
+        self._arguments = WeakKeyDictionary[nn.Module, set[int]]()
+        """The ``id`` of each argument of a model's last surveyed call."""
         self._passes = 0
+        self._new_hooks: dict[object, Any] = {}
+        """The script's backward hooks since the last pass, one for each function."""
         self._has_stepped = False
 
     def install(self) -> None:
         points.BACKWARD.set(Feature.VARIABLES, self._backward)
+        points.BACKWARD_HOOK.set(Feature.VARIABLES, self._register_hook)
         points.NEW_OPTIMIZER.set(Feature.VARIABLES, self._on_optimizer)
         points.FIRST_UPDATE.set(Feature.VARIABLES, self._before_first_update)
         points.BEFORE_FIRST_SYNC.set(Feature.VARIABLES, unrecorded(self.variables.end_setup))
@@ -67,13 +72,15 @@ class VariableWatch:
         self._passes = 0
         self._calls.update({one: 0 for one in self._calls if any(map(list_hooks, one.modules()))})
 
-    def call_model(self, module: nn.Module, call: Function) -> Any:
+    def call_model(self, module: nn.Module, call: Function, arguments: Sequence[object]) -> Any:
         """Return ``call()``, a call of this model."""
         count = 0 if self._has_new_hook(module) else self._calls.get(module, 0)
         if count >= _SURVEYED_CALLS or len(self._calls) > _SURVEYED_MODELS:
             return self.variables.watch_outer(call)
         self._calls[module] = count + 1
-        return self.variables.watch_call(module, call)
+        repeated = [x for x in arguments if id(x) in self._arguments.get(module, ())]
+        self._arguments[module] = set(map(id, arguments))
+        return self.variables.watch_call(module, call, repeated)
 
     def _has_new_hook(self, module: nn.Module) -> bool:
         registered, most = self._hooks.get(module, (0, 0))
@@ -94,8 +101,16 @@ class VariableWatch:
         self._steps[optimizer] = count + 1, names
         return self.variables.watch_step(names, is_thorough=count < _SURVEYED_CALLS)
 
+    def _register_hook(self, proceed: Function, owner: object, /, hook: Any, *args: Any, **kwargs: Any) -> Any:
+        function = hook.func if isinstance(hook, partial) else hook
+        is_of_list = type(getattr(function, "__self__", None)) is list
+        if is_of_list or is_of_script(function if hasattr(function, "__code__") else type(function)):
+            self._new_hooks[getattr(function, "__code__", type(function))] = hook
+        return proceed(owner, hook, *args, **kwargs)
+
     def _backward(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
-        if self._passes < _SURVEYED_CALLS:
+        if self._passes < _SURVEYED_CALLS or self._new_hooks:
             self._passes += 1
-            self.variables.find_backward_hooks()
+            self.variables.find_backward_hooks(list(self._new_hooks.values()))
+            self._new_hooks = {}
         return self.variables.watch_outer(partial(proceed, *args, **kwargs), is_backward=True)

@@ -13,7 +13,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from functools import partial
 from itertools import islice
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -26,7 +26,13 @@ from ..script.history.attributes import is_helper, is_of_framework, list_attribu
 from ..script.model.modules import Modules
 from ..shared.optional_numpy import HAS_NUMPY, np
 from ..shared.script_code import is_of_script
-from ..shared.torch_internals import count_writes, list_backward_hooks, list_hooks, without_subclasses
+from ..shared.torch_internals import (
+    count_writes,
+    list_backward_hooks,
+    list_hooks,
+    list_scripted_attributes,
+    without_subclasses,
+)
 from .module_copies import describe_copies, rebuild_copy
 
 _OF_PYTORCH: Final = frozenset(vars(nn.Module()))
@@ -68,6 +74,11 @@ class _Variable(NamedTuple):
         except ValueError:  # (an empty cell)
             return None
 
+    def set(self, value: Any) -> None:
+        """No code of the holder runs, unless TorchScript has the attribute."""
+        assign = setattr if isinstance(self.holder, torch.jit.ScriptModule) else object.__setattr__
+        assign(self.holder, self.name, value)
+
     def read(self) -> Any:
         """A generator stands for its state, and a named tuple for its items."""
         x = self.get()
@@ -84,7 +95,9 @@ class _Variable(NamedTuple):
         x = self.get()
         if (value := _fill(x, value, is_written)) is x:
             return
-        if HAS_NUMPY and isinstance(x, np.random.Generator):
+        if isinstance(self.holder, torch.jit.ScriptModule):  # (it returns copies of its containers)
+            self.set(value)
+        elif HAS_NUMPY and isinstance(x, np.random.Generator):
             x.bit_generator.state = value
         elif isinstance(x, torch.Generator) or (HAS_NUMPY and isinstance(x, np.random.RandomState)):
             x.set_state(value)
@@ -97,12 +110,12 @@ class _Variable(NamedTuple):
         elif type(x) is type(value) is list:
             x[:] = value
         elif _is_named_tuple(x) and type(value) is tuple:
-            object.__setattr__(self.holder, self.name, x._make(value))
+            self.set(x._make(value))
         elif type(x) is type(value) and isinstance(x, (dict, set)):
             x.clear()
             x.update(value)
         else:
-            object.__setattr__(self.holder, self.name, value)
+            self.set(value)
 
 
 class Variables:
@@ -166,30 +179,35 @@ class Variables:
         self._initial = {name: _summarize(one) for name, one in self._outer.items()} | self._initial
         self._initial |= {name: _summarize(one) for name, one in own}
 
-    def watch_call(self, module: nn.Module, call: Callable[[], Any]) -> Any:
-        """Return ``call()``, and note the variables that it changes."""
+    def watch_call(self, module: nn.Module, call: Callable[[], Any], arguments: Sequence[object]) -> Any:
+        """Return ``call()``, and note the variables that it changes. It has got the ``arguments`` before."""
         layers = set(module.modules())
         own = {name: one for name, one in self._modules.list_named().items() if one in layers and _is_own(one)}
         outer = _list_outer(x for layer in own.values() for x in (type(layer).forward, *list_hooks(layer)))
+        self._candidates |= outer
+        outer |= _list_of_arguments(type(module).__name__, arguments)
 
         def summarize_all() -> dict[str, object]:
             found = outer | {key: x for name, one in own.items() for key, x in _list_of_module(name, one).items()}
             return {name: _summarize(one) for name, one in found.items()}
 
-        self._candidates |= outer
         before = summarize_all()
         result = call()
         for name in (name for name, summary in summarize_all().items() if before.get(name) != summary):
             if name in outer:
-                self._outer[name] = outer[name]
+                self._outer[name] = self._candidates[name] = outer[name]
             self._of_calls[name] = None
         return result
 
-    def find_backward_hooks(self) -> None:
+    def find_backward_hooks(self, new: Sequence[Any]) -> None:
+        """The ``new`` ones may be on any tensor."""
         modules = self._modules.list_named().values()
         parameters = (x for module in modules for x in nn.Module.parameters(module, recurse=False))
-        self._of_hooks = _list_outer(hook for owner in (*modules, *parameters) for hook in list_backward_hooks(owner))
-        self._candidates |= self._of_hooks
+        hooks = [hook for owner in (*modules, *parameters) for hook in list_backward_hooks(owner)]
+        found = _list_outer([*hooks, *new])
+        self._of_hooks |= found
+        self._candidates |= found
+        self._outer |= {key: one for key, one in found.items() if key in self._outer}  # (a new closure has new cells)
 
     def watch_outer(self, call: Callable[[], Any], *, is_backward: bool = False) -> Any:
         """Return ``call()``, and note which outer variables it is the first to change. A hook may act only rarely."""
@@ -262,7 +280,7 @@ class Variables:
     def repeat_changes(self, changes: dict[str, Any]) -> None:
         for name, change in changes.items():
             if (one := self._find(name)) is not None and one.holder is not None:
-                object.__setattr__(one.holder, one.name, _apply_change(one.get(), change))
+                one.set(_apply_change(one.get(), change))
 
     # The save
 
@@ -304,7 +322,7 @@ class Variables:
             one = self._find(name)
             can_assign = one is not None and one.holder is not None and type(one.holder) is not _Items
             if one and can_assign and (module := rebuild_copy(self._modules, description)) is not None:
-                object.__setattr__(one.holder, one.name, module)
+                one.set(module)
                 self._outer |= {name: one} if name in self._candidates else {}
 
     def list_tensors(self) -> list[Tensor]:
@@ -373,10 +391,22 @@ def _is_own(module: nn.Module) -> bool:
 def _list_of_module(name: str, module: nn.Module) -> dict[str, _Variable]:
     packages = [kind.__module__ for kind in type(module).__mro__]
     if any(package.startswith(_WRAPPERS) for package in packages):
-        return {}
+        scripted = (key for key in list_scripted_attributes(module) if key not in _OF_PYTORCH)
+        return {f"{name}.{key}": _Variable(module, key) for key in scripted}
     is_of_lightning = any(package.startswith(_LIGHTNING) for package in packages)
     names = (key for key in vars(module) if key not in _OF_PYTORCH and not (is_of_lightning and key.startswith("_")))
     return dict(pair for key in names for pair in _with_parts(f"{name}.{key}", _Variable(module, key), _DEPTH))
+
+
+def _hold(x: object) -> _Variable:
+    """Return a variable for an object that has no known name. It can be changed only in place."""
+    return _Variable(SimpleNamespace(value=x), "value")
+
+
+def _list_of_arguments(model: str, arguments: Sequence[object]) -> dict[str, _Variable]:
+    objects = (x for x in arguments if type(x) in (list, dict) or is_helper(x, None))
+    named = number_alike((f"an argument of {model}", _hold(x)) for x in objects)
+    return dict(pair for name, one in named.items() for pair in _with_parts(name, one, _DEPTH))
 
 
 def _with_parts(name: str, variable: _Variable, depth: int) -> Iterator[tuple[str, _Variable]]:
@@ -424,6 +454,8 @@ def _list_outer(functions: Iterable[Any]) -> dict[str, _Variable]:
             if is_helper(owner, None):
                 for key, _ in list_attributes(owner):
                     variables[id(owner), key] = f"{type(owner).__name__}.{key}", _Variable(owner, key)
+            elif type(owner) in (list, dict):  # (as in register_hook(gradients.append))
+                variables[id(owner), ""] = f"a {type(owner).__name__} of a hook", _hold(owner)
         if inspect.isfunction(function) and is_of_script(function):
             outer = _Globals(function)
             names = (key for key in function.__globals__ if not key.startswith("__"))

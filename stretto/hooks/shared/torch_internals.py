@@ -283,6 +283,13 @@ def name_arguments(operation: Any, args: tuple[Any, ...], kwargs: Mapping[str, A
     }
 
 
+def list_scripted_attributes(module: nn.Module) -> list[str]:
+    """Return the names of those that TorchScript keeps for a module, apart from its parameters and buffers."""
+    kind = getattr(module, "_concrete_type", None) if isinstance(module, torch.jit.ScriptModule) else None
+    names = () if kind is None else kind.get_attributes()
+    return [name for name in names if name not in module._parameters and name not in module._buffers]
+
+
 def is_compiled_wrapper(module: nn.Module) -> bool:
     """Return whether ``torch.compile`` has made this module around another one."""
     return isinstance(module, getattr(sys.modules.get("torch._dynamo.eval_frame"), "OptimizedModule", ()))
