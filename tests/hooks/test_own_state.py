@@ -71,7 +71,7 @@ class Script:
         self.scheduler = make_scheduler(self.optimizer)
         schedules.add_scheduler(self.scheduler)
         self.verdict = Mock()
-        self.state = OwnState(self.controller, schedules, lambda: None, "", self.verdict, shuffle=Mock(describe=str))
+        self.state = OwnState(self.controller, schedules, lambda: None, None, self.verdict, shuffle=Mock(describe=str))
         self.histories = {}
 
     def train(self, steps):

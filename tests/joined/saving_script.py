@@ -59,22 +59,45 @@ def slowing():
                 os.kill(os.getpid(), signal.SIGKILL)
 
 
-def logging(fails_at=None):
+def wait_for_return():
+    """The toy must not end before the restarted script of machine 1 is back."""
+    if MACHINE == 1:
+        Path("back").touch()
+    elif not Path("back").exists():
+        time.sleep(0.5)
+
+
+def logging(folder, fails_at=None, dies_at=None, has_events=False):
     """Appends a line in each step, to a log that stays open and to one that does not."""
     torch.manual_seed(0)
     model = nn.Linear(4, 1)
     optimizer = torch.optim.SGD(model.parameters(), 0.02)
-    Path("out").mkdir(exist_ok=True)
-    with open("out/open.log", "a") as kept_open:
+    (folder := Path(folder.format(MACHINE))).mkdir(exist_ok=True)
+    if has_events:
+        from torch.utils.tensorboard import SummaryWriter
+
+        events = SummaryWriter(folder)
+    with open(folder / "open.log", "a") as kept_open:
+        print("setup", file=kept_open)
         for step, x in enumerate(torch.utils.data.DataLoader(torch.randn(400, 4), 8)):
             if step == fails_at:
                 sys.exit(3)
+            if step == dies_at and MACHINE == 1 and not Path("died").exists():
+                Path("died").touch()
+                time.sleep(0.2)  # (TensorBoard's thread finishes)
+                os.kill(os.getpid(), signal.SIGKILL)
+            if dies_at is not None and step > dies_at:
+                wait_for_return()
             model(x).square().mean().backward()
             optimizer.step()
             optimizer.zero_grad()
             print(step, file=kept_open)
-            with open("out/appended.log", "a") as log:
+            with open(folder / "appended.log", "a") as log:
                 print(step, file=log)
+            if has_events:
+                events.add_scalar("step", step, step)
+    if has_events:
+        events.close()
 
 
 def epoch(fails_at=None, loses=None):

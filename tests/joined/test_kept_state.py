@@ -320,6 +320,19 @@ UNSEEN = {
         (y := model(torch.randn(8, 4))).register_hook(kept.append)
         return y.square().mean()
     """,
+    "gradient norm under FSDP2": """
+    from torch.distributed.fsdp import fully_shard
+    torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+    fully_shard(model, mesh=torch.distributed.init_device_mesh("cpu", (1,)))
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    def update():
+        optimizer.zero_grad()
+        find_loss().backward()
+        norm = nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
+        kept.append(norm.item())
+    model.state_dict = lambda: [p.full_tensor() for p in model.parameters()]
+    """,
     "thread that uses no weights": """
     from concurrent.futures import ThreadPoolExecutor
     pool = ThreadPoolExecutor(1)

@@ -44,7 +44,7 @@ def read_log(machine):
     lines = [line.split() for line in Path(f"log-{machine}").read_text().splitlines()]
     log = {int(epoch): tuple(map(float, numbers)) for epoch, *numbers in lines}
     assert [*log] == [*range(len(log))]
-    assert len(lines) <= len(log) + 2, "only the last line before each failure may appear twice"
+    assert len(lines) == len(log)
     return log
 
 

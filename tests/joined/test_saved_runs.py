@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 from msgspec.structs import replace
+from stopped_jobs import read_file
 from test_joined_runs import divide_epochs as divide_epochs
 from test_joined_runs import join as join
 from torch.distributed.tensor import Shard
@@ -66,12 +67,47 @@ def test_a_save_that_is_due_does_not_wait_for_a_regular_round(join, files, monke
     assert read_run(files[0]).header.total_steps > 6
 
 
-def test_logs_have_each_step_once_after_all_scripts_that_shared_steps_were_lost(join):
-    options = "--strategy=allreduce", "--output=out", "--restarts=0"
-    assert join("logging", *options, machines=2, fails_at=41).code == 3
-    assert "continues from its saved state" in join("logging", *options, machines=2).said
-    assert Path("out/open.log").read_text() == Path("out/appended.log").read_text()
-    assert Path("out/open.log").read_text().split() == [str(step) for step in range(50)]
+STEPS = [str(step) for step in range(50)]
+
+
+def assert_has_each_step_once(folder):
+    assert Path(folder, "appended.log").read_text().split() == STEPS
+    assert Path(folder, "open.log").read_text().split() == ["setup", *STEPS]
+
+
+def list_events(folder):
+    return [str(step) for file in sorted(Path(folder).glob("*tfevents*")) for step, _ in read_file(file)]
+
+
+@pytest.mark.parametrize(("folder", "has_notes"), [("out", False), ("logs", True)])
+def test_logs_have_each_step_once_after_all_scripts_that_shared_steps_were_lost(join, folder, has_notes):
+    """A backup brings the logs inside --output without any notes."""
+    options = "--strategy=allreduce", "--restarts=0", *["--output=out"] * (folder == "out")
+    assert join("logging", *options, folder=folder, fails_at=41).code == 3
+    for journal in () if has_notes else Path().glob(".stretto-files-*"):
+        shutil.rmtree(journal)
+    assert "continues from its saved state" in join("logging", *options, folder=folder).said
+    assert_has_each_step_once(folder)
+    assert not list(Path().glob(".stretto-files-*"))
+
+
+def test_a_log_that_another_job_has_appended_to_keeps_that_line_and_gets_none_twice(join):
+    options = "--strategy=allreduce", "--restarts=0"
+    assert join("logging", *options, folder="logs-{}", fails_at=41).code == 3
+    with Path("logs-0/appended.log").open("a") as log:
+        print("other", file=log)
+    assert "continues from its saved state" in join("logging", *options, folder="logs-{}").said
+    assert Path("logs-0/appended.log").read_text().split() == [*STEPS[:41], "other", *STEPS[41:]]
+
+
+@pytest.mark.parametrize(("failure", "folder"), [({"dies_at": 12}, "logs-1"), ({"fails_at": 25}, "logs-0")], ids=str)
+def test_the_logs_and_the_events_of_a_restarted_script_have_each_step_once(join, failure, folder):
+    pytest.importorskip("torch.utils.tensorboard")
+    arguments = {"folder": "logs-{}", "has_events": True}
+    if join("logging", "--strategy=allreduce", "--restarts=1", **arguments, **failure).code:
+        assert join("logging", "--strategy=allreduce", **arguments).code == 0
+    assert_has_each_step_once(folder)
+    assert list_events(folder) == STEPS
 
 
 def test_a_run_of_the_first_format_is_exported_and_continued(divide_epochs, files):

@@ -43,6 +43,7 @@ class UndoConfig(Message):
         lists_new_files: whether this start may be discarded, as a dry run or for another division.
         started: when the command started.
         sharing: None unless other copies of the command may write the same paths.
+        appended: the folder of the notes on its logs, which outlasts a job; empty in a run of one machine.
     """
 
     folder: str
@@ -54,6 +55,7 @@ class UndoConfig(Message):
     lists_new_files: bool = False
     started: float = 0.0
     sharing: SharingConfig | None = None
+    appended: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,10 +7,18 @@ since the save.
 from __future__ import annotations
 
 import os
+import re
 from contextlib import suppress
 from dataclasses import astuple, dataclass
 from pathlib import Path
+from typing import Final
 from zlib import crc32
+
+_LOG_NAME: Final = re.compile(r"(log|hist|metric|loss|result)[^./]*(\.(txt|json))?$|\.([ct]sv|jsonl)$", re.IGNORECASE)
+
+
+def is_named_like_log(name: object) -> bool:
+    return isinstance(name, (str, os.PathLike)) and bool(_LOG_NAME.search(os.fsdecode(name)))
 
 
 @dataclass

@@ -15,7 +15,6 @@ a script that has *read* those lines, as of a cache that it extends, must keep t
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import stat
 import sys
@@ -30,13 +29,13 @@ from ..intercept import points
 from ..intercept.patch import Function
 from ..shared.features import Feature
 from .config import CACHES, SYSTEM_FOLDERS, SharingConfig
+from .logs import is_named_like_log
 from .notes import Note, Notes
 from .undo_log import resolve, walk_files
 from .versions import Versions, keep_mode, link, temporary_beside, temporary_folder_beside
 
 _FILE_ERRORS: Final = ("FileExistsError", "BlockingIOError", "EOFError", "UnpicklingError", "JSONDecodeError")
 _FILE_MESSAGES: Final = ("already exists", "zip archive")
-_LOG_NAME: Final = re.compile(r"(log|hist|metric|loss|result)[^./]*(\.(txt|json))?$|\.([ct]sv|jsonl)$", re.IGNORECASE)
 _HEADER_BYTES: Final = 4096
 """A larger file of the set-up is data, which one copy may prepare for all."""
 
@@ -162,7 +161,7 @@ class SharedPaths:
             if (hidden := self._versions.find_hidden(note)) is not None and not self._is_outdated(note):
                 return hidden.stat().st_size
             is_foreign = self._copy not in (*note.writers, *note.readers) and self._notes.find_others(note.writers)
-            is_log = (note.hidden_below or _is_named_like_log(path)) and path.is_file()
+            is_log = (note.hidden_below or is_named_like_log(path)) and path.is_file()
             is_cut = is_foreign and is_log and not self._config.is_restart
             return _find_start(note, self._copy) if is_cut else actual
 
@@ -203,7 +202,7 @@ class SharedPaths:
 
     def _stat(self, proceed: Function, /, path: Any, **kwargs: Any) -> Any:
         found = proceed(path, **kwargs)
-        if not (stat.S_ISREG(found.st_mode) and _is_named_like_log(path)) or kwargs.get("dir_fd") is not None:
+        if not (stat.S_ISREG(found.st_mode) and is_named_like_log(path)) or kwargs.get("dir_fd") is not None:
             return found
         kind, (fields, times) = found.__reduce__()
         size = self._find_size(path, found.st_size) or 0
@@ -234,7 +233,7 @@ class SharedPaths:
 
     def _find_writable(self, note: Note, mode: str) -> Path | None:
         is_text = "b" not in mode
-        has_name = _is_named_like_log(note.path)
+        has_name = is_named_like_log(note.path)
         is_log = is_text and has_name if "w" in mode else is_text or has_name
         if is_log and not note.path.exists():
             note.hidden_below = sys.maxsize if self.is_training else _HEADER_BYTES
@@ -428,10 +427,6 @@ class _Entries(Iterator[Any], AbstractContextManager[Any]):
         self._entries = iter(())
 
     __exit__ = close
-
-
-def _is_named_like_log(name: object) -> bool:
-    return isinstance(name, (str, os.PathLike)) and bool(_LOG_NAME.search(os.fsdecode(name)))
 
 
 def _find_start(note: Note, copy: str) -> int | None:

@@ -17,10 +17,9 @@ from typing import Any, Final, Literal
 from weakref import WeakKeyDictionary, WeakSet
 
 from ..intercept import points
-from ..intercept.patch import Function, replace, replace_raw_write
+from ..intercept.patch import Function, replace_raw_write
 from ..shared.errors import UsageError
 from ..shared.features import Feature
-from ..shared.import_watch import when_imported
 from ..shared.saved_files import MAX_SETTINGS_BYTES, checksum_of_source
 from .config import CACHES, SYSTEM_FOLDERS, TRACKERS
 from .journal import Journal, Written
@@ -36,7 +35,6 @@ _MODELS: Final = (".pt", ".pth", ".ckpt", ".safetensors")
 _LOCKS_AND_DATABASES: Final = (".lock", ".db", ".sqlite", ".sqlite3", ".db-journal", ".db-wal", ".db-shm")
 _BESIDE_DATABASE: Final = re.compile(r"-(journal|wal|shm)$")
 _INSTALLED: Final = (os.path.dirname(os.__file__), str(Path(__file__).resolve().parents[2]))
-_EVENT_WRITERS: Final = ("tensorboard.summary.writer.event_file_writer", "tensorboardX.event_file_writer")
 _FLAGS: Final = ("is_of_training", "is_stream", "is_appended", "is_shared", "is_removed")
 _STANDARD_OUTPUTS: Final = (1, 2)
 _TICK_SECONDS: Final = 0.02
@@ -75,8 +73,7 @@ class FileWatch:
     def install(self) -> None:
         points.AUDIT.set(Feature.JOURNAL, self._on_event)
         points.OPEN.set(Feature.JOURNAL, self._open)
-        for name in _EVENT_WRITERS:
-            when_imported(name, lambda module: replace(module.EventFileWriter, "add_event", self._add_event))
+        points.ADD_EVENT.set(Feature.JOURNAL, self._add_event)
         os.register_at_fork(after_in_child=self._after_fork)
         for descriptor, path in self._list_redirections():
             self._follow_redirection(sys.stdout if descriptor == 1 else sys.stderr, path)

@@ -82,6 +82,7 @@ CLIP_NORM = Point(
     order=[Feature.KEPT, Feature.REPLAY, Feature.TURN_TAKING, Feature.RANK],
     is_eager_only=True,
 )
+RECALLED_NORM = Event(order=[Feature.TURN_TAKING])  # A replay has given the result of clipping its recorded value.
 CLIP_VALUE = Point(
     "torch.nn.utils.clip_grad:clip_grad_value_",
     order=[Feature.KEPT, Feature.REPLAY, Feature.TURN_TAKING],
@@ -221,6 +222,11 @@ LOAD = Point(
     order=[Feature.FIRST_STEPS, Feature.RESUME, Feature.REPLAY, Feature.SHARED_PATHS],
 )
 OPEN = Point("io:open", order=[Feature.LOGS, Feature.JOURNAL, Feature.REPLAY, Feature.SHARED_PATHS])
+ADD_EVENT = Point(
+    "tensorboard.summary.writer.event_file_writer:EventFileWriter.add_event",
+    "tensorboardX.event_file_writer:EventFileWriter.add_event",
+    order=[Feature.LOGS, Feature.JOURNAL],
+)
 TERMINAL_WRITE = Point(order=[Feature.REPLAY, Feature.JOURNAL])  # Of sys.stdout and sys.stderr.
 PROGRAM = Point("os:system", "subprocess:run", "subprocess:call", order=[Feature.JOURNAL])
 PROGRAM_START = Point("subprocess:Popen.__init__", order=[Feature.JOURNAL])

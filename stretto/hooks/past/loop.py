@@ -124,7 +124,7 @@ class LoopPast(Past):
         StandIn.on_function = never_compiled(self._skipping.on_function)
         self._rank.own_state.tensors.list_state = self._pack_state
         if self._rank.leader.is_restarted:
-            self._output.watch_logs()
+            self._output.watch_logs(lambda log: self._is_in_lockstep and self._rank.own_state.logs.has_notes(log))
             self._own.threads.install()
         if self._resumption is not None:
             self._mode.has_save = self._resumption.has_save

@@ -10,6 +10,8 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable
+from functools import partial
+from pathlib import Path
 from stat import S_ISREG
 from typing import Any, Final
 
@@ -40,8 +42,11 @@ class RepeatedOutput:
         self.recorded_at = 0.0
         self._held = deque[str](maxlen=_HELD_TEXTS)
         self._is_ending = False
+        self._has_notes: Callable[[Path], bool] = lambda _: False
 
-    def watch_logs(self) -> None:
+    def watch_logs(self, has_notes: Callable[[Path], bool]) -> None:
+        """``has_notes`` tells which logs ``script/history/appended_logs.py`` filters by their steps instead."""
+        self._has_notes = has_notes
         points.OPEN.set(Feature.REPLAY, self._open)
 
     def watch_terminal(self) -> None:
@@ -75,8 +80,11 @@ class RepeatedOutput:
             return file
         options = {name: getattr(file, name) for name in ("encoding", "errors", "line_buffering")}
         log = _Log(file.detach(), newline=args[5] if args[5:] else kwargs.get("newline"), **options)
-        vars(log).update(vars(file), is_repeated=lambda text: self.recorded_at <= until and self._is_repeated(text))
+        vars(log).update(vars(file), is_repeated=partial(self._is_in_log, Path(path), until))
         return log
+
+    def _is_in_log(self, path: Path, until: float, text: str) -> bool:
+        return self.recorded_at <= until and self._is_repeated(text) and not self._has_notes(path)
 
     def _is_repeated(self, text: str) -> bool:
         if not (self._mode.replays and self._mode.is_in_loop):

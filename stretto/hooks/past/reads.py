@@ -13,7 +13,13 @@ from torch import Tensor, nn
 from ..calls.tracked import Tracked
 from ..intercept.tensors import intercept_method
 from ..script.history.verdict import TOO_LARGE, Verdict
-from ..shared.torch_internals import innermost_dispatch_mode, is_transforming, without_modes, without_subclasses
+from ..shared.torch_internals import (
+    innermost_dispatch_mode,
+    is_transforming,
+    local_tensor,
+    without_modes,
+    without_subclasses,
+)
 from ..shared.unrecorded import unrecorded
 from .kept import OTHER, OUTPUTS, RECORDED, WEIGHTS, KeptTensors
 from .mode import Mode
@@ -129,6 +135,7 @@ class Reads:
     def _follow_number(self, kind: str, x: Any) -> None:
         """A tracked one may have no value yet. Without one, a stand-in stays a stand-in."""
         with without_subclasses():  # (the save has that, and the next step changes it)
+            x = local_tensor(x)
             x = None if type(x) is Tensor and self._kept.is_trained(x) else x
         if not self._mode.replays:
             self._record(kind, None if type(x) is Tracked else x)

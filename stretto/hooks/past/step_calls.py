@@ -160,6 +160,8 @@ class StepCalls:
             with unrecorded:
                 self._results.on_result("output", norm)
         self._reads.on_norm(norm)
+        if self._mode.replays and not is_stand_in(norm):
+            points.RECALLED_NORM.fire(norm)
         return norm
 
     def _step_scaler(self, proceed: Function, scaler: Any, /, optimizer: Any, *args: Any, **kwargs: Any) -> Any:

@@ -113,14 +113,13 @@ class Rank:
         # What a script that catches up gets from the leader
         self._schedule_states = ScheduleStates(self._optimizers)
         schedules.on_scheduler = self._schedule_states.add_scheduler
-        output = "" if settings.undo_log is None else settings.undo_log.root
         self.verdict = Verdict(data.controller, self._publish_false_past)
         data.shuffle.on_lack = self.verdict.fail
         self.own_state = OwnState(
             data.controller,
             self._schedule_states,
             self.wait_for_checkpoints,
-            output,
+            settings.undo_log,
             self.verdict,
             shuffle=data.shuffle,
             is_restarted=self.leader.is_restarted,
@@ -566,6 +565,7 @@ class Rank:
         if not self._controller.syncs.has_synced:
             points.BEFORE_FIRST_SYNC.fire()
         self.is_sync_in_step = not before_save
+        self.own_state.logs.pass_sync_point(self._controller.counter.global_step, is_in_step=not before_save)
         points.BEFORE_SYNC.fire()
         with self._controller.interruptible(), self.past.syncing():
             self._controller.begin_sync(before_save=before_save)

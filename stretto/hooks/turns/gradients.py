@@ -21,6 +21,7 @@ from ..script.rank import Rank
 from ..shared.devices import wait_for
 from ..shared.features import Feature
 from ..shared.torch_internals import multiply_all
+from ..shared.unrecorded import unrecorded
 from ..step.controller import StepController
 
 _EPSILON: Final = 1e-6
@@ -44,6 +45,7 @@ class TurnGradients:
     def watch(self) -> None:
         """Follow the clipping from the first step of any run, so that the first idle step has norms to show."""
         points.CLIP_NORM.set(Feature.TURN_TAKING, self._clip_norm)
+        points.RECALLED_NORM.set(Feature.TURN_TAKING, unrecorded(self._clips.correct))
 
     def install(self) -> None:
         points.CLIP_VALUE.set(Feature.TURN_TAKING, self._call_if_updating)
@@ -204,6 +206,10 @@ class RepeatedClips:
             self._applied = []
         self._calls.append((norm.detach().clone(), limit))
         self._applied.append(([*map(ref, parameters)], *self._calls[-1]))
+
+    def correct(self, norm: Tensor) -> None:
+        """Take the true norm of the latest call, which a replay has computed with other weights."""
+        self._calls[-1:] = [(norm.detach().clone(), limit) for _, limit in self._calls[-1:]]
 
     def repeat(self, step: int, parameters: Sequence[Tensor]) -> Tensor:
         """Clip these parameters as the same call has, and return its norm."""

@@ -149,6 +149,12 @@ class Continuation:
             (folder / mark).touch()
         return folder / "kept"
 
+    def open_appended(self, seed: int, machine: int) -> Path:
+        """Return the folder for the notes on the run's logs. It is the same for all machines that share this disk."""
+        with suppress(OSError):  # (another machine may remove the folder meanwhile)
+            self.open_fetched(seed, machine)
+        return find_fetched(locate_files(self._launch, seed, machine)) / "appended"
+
     def _name_owner(self, config: ResumeConfig) -> str:
         return f"owner-{zlib.crc32(ascii((self._launch.command, self._launch.task, config.output)).encode())}"
 

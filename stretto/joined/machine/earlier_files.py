@@ -29,6 +29,7 @@ def open_undo_log(
     is_dry_run: bool,
     may_start_again: bool = False,
     is_only_copy: bool = False,
+    appended: str = "",
 ) -> UndoLog:
     """Return the log for the next start of the command.
 
@@ -50,6 +51,7 @@ def open_undo_log(
         lists_new_files=may_start_again or is_dry_run,
         started=time.time(),
         sharing=None if is_only_copy else _find_sharing(launch, machine, is_restart=is_restart),
+        appended=appended,
     )
     log = UndoLog(config)
     try:

@@ -34,6 +34,7 @@ from stretto.hooks.messages.rounds import (
     StateTensor,
     Write,
 )
+from stretto.hooks.settings import Settings
 from stretto.hooks.shared.first_steps import Mismatch
 from stretto.hooks.shared.tiles import Precision
 from stretto.joined.launch import Launch
@@ -139,15 +140,14 @@ class RunningScript:
         if self._is_dry_run:
             settings = replace(settings, is_dry_run=True, begins_apart=False, fractions=(1.0,))
         self._memory.reset_steps()
-        if self._continuation is not None and (self._launch.machines == 1 or self.config.may_train_alone):
-            resume = self._continuation.prepare(self.machine, self.config.options.seed, is_alone=self.briefing.is_alone)
-            settings = replace(settings, resume=resume)
+        settings, appended = self._prepare_files(settings)
         self.undo_log = open_undo_log(
             self._launch,
             self.machine,
             is_restart=self.briefing.has_begun and not self.is_rewound,
             is_only_copy=self._launch.machines == 1,
             is_dry_run=self._is_dry_run,
+            appended=appended,
             may_start_again=self.config.options.divide == "auto" and not self.config.division,
         )
         sharing = self.undo_log.config.sharing
@@ -168,6 +168,16 @@ class RunningScript:
         self._effort = Effort()
         self._process = ""
         self.report: Report | None = None
+
+    def _prepare_files(self, settings: Settings) -> tuple[Settings, str]:
+        """Return the settings of a start that may train alone, and the folder for the notes on its logs."""
+        if self._continuation is None:
+            return settings, ""
+        seed = self.config.options.seed
+        may_train_alone = self._launch.machines == 1 or self.config.may_train_alone
+        resume = self._continuation.prepare(self.machine, seed, is_alone=may_train_alone and self.briefing.is_alone)
+        appended = str(self._continuation.open_appended(seed, self.machine)) if self.config.machines > 1 else ""
+        return replace(settings, resume=resume if may_train_alone else None), appended
 
     @property
     def is_rewound(self) -> bool:

@@ -93,13 +93,15 @@ class LightningState:
         return {
             "callbacks": {one.state_key: _encode(one.state_dict(), _folder_of(one)) for one in self._stateful},
             "metrics": _encode(self._trainer._logger_connector._callback_metrics, _FOLDER),
-            "unlogged": write_value(self._read_unlogged() if self._is_alone() else {}, self.roots, is_large=True).text,
+            "unlogged": write_value(self._read_unlogged(), self.roots, is_large=True).text,
         }
 
     def _list_unlogged(self) -> dict[str, tuple[Any, tuple[str, ...]]]:
         """Return what has the rows and the means that are not in a log yet, and what the next checkpoint follows."""
         writers = (one.experiment for one in self._trainer.loggers if is_one_of(one, {"CSVLogger"}))
         found: dict[str, Any] = {f"log {number}": (one, _OF_WRITER) for number, one in enumerate(writers)}
+        if not self._is_alone():  # (each machine has means of its own)
+            return found
         found |= {f"saver {number}": (one, _OF_SAVER) for number, one in enumerate(self.savers)}
         return found | {key: (one, _OF_RESULT) for key, one in self._trainer.fit_loop.epoch_loop._results.items()}
 
@@ -111,7 +113,7 @@ class LightningState:
 
     def load_state_dict(self, state: Any, logs: list[Any]) -> None:
         self._trainer._logger_connector._callback_metrics.update(_decode(state["metrics"], _FOLDER))
-        unlogged = read_value(state["unlogged"], self.roots) if "unlogged" in state and self._is_alone() else {}
+        unlogged = read_value(state["unlogged"], self.roots) if "unlogged" in state else {}
         for key, (one, _) in self._list_unlogged().items() if unlogged else ():
             vars(one).update(unlogged.get(key, {}))
         for callback in (one for one in self._stateful if one.state_key in state["callbacks"]):

@@ -1,75 +1,210 @@
-"""The logs that a script appends to inside ``--output`` while several machines share its steps.
+"""Gives the logs of a restarted script that shares its steps each line once. TensorBoard's event files count as logs.
 
-If all scripts are lost, the run goes back to a save, but the logs have later lines. So the history has their sizes, and
-the next leader cuts them there. A log in another place may have lines of other jobs, and is never cut.
+1. What it has appended before its first sync point is cut off again, if the log is from an earlier start of the run.
+2. While it catches up, such a log gets only the lines of the steps that it lacks.
+3. When it arrives, the log loses what earlier starts have appended after that place, as when all go back to a save.
+   A log to which other jobs append is never cut. Instead, the script leaves out as many lines.
+
+A log that has come with a backup has no notes on this disk. So the history has the sizes of those inside ``--output``,
+and a replay goes by the time of their last change (``past/output.py``).
 """
 
 from __future__ import annotations
 
+import fcntl
+import io
 import os
-from collections.abc import Mapping, Sequence
+import stat
+import time
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakSet
 
+from ...files.appended import AppendedPieces, Piece
+from ...files.config import CACHES, TRACKERS, UndoConfig
+from ...files.logs import LogEnd, is_named_like_log
 from ...intercept import points
-from ...intercept.patch import Function
+from ...intercept.patch import Function, replace_raw_write
 from ...shared.features import Feature
 from ...shared.saved_files import sample_digest
 
 
-class AppendedLogs:
-    """``output`` is the folder of ``--output``, or else the working folder."""
+class _Found(NamedTuple):
+    """A log of an earlier start. ``step`` is the last one after which that has written; None in a copy."""
 
-    def __init__(self, output: str) -> None:
-        self._output = Path(os.path.realpath(output))
+    status: os.stat_result
+    step: int | None
+
+
+class AppendedLogs:
+    """The logs of one rank. Without a ``config`` that has a folder for their notes, it follows none.
+
+    ``is_catching_up`` tells whether the script is between its first sync point and its arrival.
+    """
+
+    def __init__(self, config: UndoConfig | None, is_catching_up: Callable[[], bool]) -> None:
+        config = config or UndoConfig(folder="", root="", archive="")
+        self._is_needed = bool(config.appended)
+        self._pieces = AppendedPieces(config.appended)
+        self._output = Path(config.root) if not Path.cwd().is_relative_to(config.root) else None
+        self._started = config.started
+        self._is_catching_up = is_catching_up
+        self._pid = os.getpid()
+        self._position = self._step = 0
         self._names: set[str] = set()
         self._open_files = WeakSet[Any]()
+        self._writers = WeakSet[Any]()
+        self._found: dict[Path, _Found | None] = {}
+        """How this start has found each log, and each folder of events; None unless an earlier one has written it."""
+        self._repeated: dict[Path, LogEnd] = {}
 
     def install(self) -> None:
-        if not Path.cwd().is_relative_to(self._output):
+        if self._is_needed:
             points.OPEN.set(Feature.LOGS, self._open)
+            points.ADD_EVENT.set(Feature.LOGS, self._add_event)
+
+    # The script's writes
 
     def _open(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
         file = proceed(*args, **kwargs)
         name = args[0] if args else kwargs["file"]
-        if "a" in getattr(file, "mode", "") and not isinstance(name, int):
-            path = Path(os.path.realpath(os.fsdecode(name)))
-            if path.is_relative_to(self._output):
-                self._names.add(str(path.relative_to(self._output)))
-                self._open_files.add(file)
+        if isinstance(name, int) or not _is_log(file, os.fsdecode(name)) or os.getpid() != self._pid:
+            return file
+        path = Path(os.path.realpath(os.fsdecode(name)))
+        if any(part.startswith(CACHES) or part in TRACKERS for part in path.parts):
+            return file
+        descriptor = file.fileno()
+        fcntl.fcntl(descriptor, fcntl.F_SETFL, fcntl.fcntl(descriptor, fcntl.F_GETFL) | os.O_APPEND)
+        if self._is_in_output(path):
+            self._names.add(os.path.relpath(path, self._output))
+        self._look_at(path)
+        self._open_files.add(file)
+        replace_raw_write(file, partial(self._append, path, descriptor))
         return file
 
-    def describe(self) -> dict[str, tuple[int, str]]:
-        """Return the size and the digest of each log, by its name in the folder."""
-        self._flush()
-        found = {}
-        for name in self._names.copy():
-            with suppress(OSError):
-                size = os.path.getsize(self._output / name)
-                found[name] = size, sample_digest(self._output / name, size)
-        return found
+    def _is_in_output(self, path: Path) -> bool:
+        return self._output is not None and path.is_relative_to(self._output)
 
-    def adopt(self, described: Mapping[str, Sequence[Any]], *, cuts: bool) -> None:
-        """Follow these logs too. With ``cuts``, those that begin as described lose their later lines."""
-        self._names.update(described)
-        self._flush()
-        for name, (size, digest) in described.items() if cuts else ():
-            path = self._output / name
-            if sample_digest(path, size) == digest and os.path.getsize(path) > size:
-                _cut(path, size)
+    def _look_at(self, log: Path) -> None:
+        """Each start writes its events into a new file, which continues the others in that folder."""
+        if log not in self._found:
+            earlier = [one for one in log.parent.glob("*tfevents*") if one != log] if _has_events(log) else [log]
+            candidates = filter(None, map(self._find_earlier, earlier))
+            self._found[log] = max(candidates, key=lambda one: one.status.st_mtime, default=None)
+            if _has_events(log):
+                self._found.setdefault(log.parent, self._found[log])
+        elif (found := self._found[log]) and not _has_events(log) and _measure(log) < found.status.st_size:
+            self._found[log] = None  # The script has begun it anew.
+
+    def _find_earlier(self, log: Path) -> _Found | None:
+        with suppress(OSError):
+            status = log.stat()
+            if steps := [piece.step for piece in self._pieces.read(log) if piece.written_at < self._started]:
+                return _Found(status, steps[-1])
+            if self._is_in_output(log) and status.st_size and status.st_ctime < self._started:
+                return _Found(status, None)
+        return None
+
+    def has_notes(self, log: Path) -> bool:
+        """Return whether it is known which steps a log has from an earlier start."""
+        found = self._found.get(log)
+        return found is not None and found.step is not None
+
+    def _is_repeated(self, log: Path) -> bool:
+        found = self._found.get(log)
+        return found is not None and found.step is not None and self._step <= found.step and self._is_catching_up()
+
+    def _append(self, log: Path, descriptor: int, write: Callable[[bytes], int], data: bytes) -> int:
+        new = bytes(data)
+        before = None
+        with suppress(Exception):  # (Python may flush a file after it has cleared the modules)
+            if not _has_events(log) and self._is_repeated(log) and b"Traceback" not in new:
+                return len(data)
+            new = self._repeated[log].add(new) if log in self._repeated else new
+            before = os.fstat(descriptor)
+        count = write(new)
+        with suppress(Exception):
+            # Under --local, the path may show another copy's version.
+            if before and os.path.samestat(before, now := log.stat()) and now.st_size == before.st_size + count:
+                piece = Piece(self._position, self._step, before.st_size, now.st_size, new.count(b"\n"), time.time())
+                self._pieces.add(log, piece)
+        return len(data) - len(new) + count
+
+    def _add_event(self, proceed: Function, writer: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """TensorBoard writes in a thread, which may be steps behind."""
+        self._writers.add(writer)
+        if self._is_catching_up() and self._is_repeated(Path(os.path.realpath(writer.get_logdir()))):
+            return None
+        return proceed(writer, *args, **kwargs)
 
     def _flush(self) -> None:
-        for file in list(self._open_files):
-            with suppress(ValueError, RuntimeError, OSError):  # (it is closed, or is being written)
+        for file in [*self._writers, *self._open_files]:
+            with suppress(ValueError, RuntimeError, OSError, AttributeError, TypeError):  # (it is closed, or in use)
                 file.flush()
 
+    # The steps and the sync points
 
-def _cut(path: Path, size: int) -> None:
-    """``os.truncate()`` would make the guard of earlier files replace a log that the script has open."""
-    descriptor = os.open(path, os.O_WRONLY)
-    try:
-        os.ftruncate(descriptor, size)
-    finally:
-        os.close(descriptor)
+    def after_step(self, step: int, *, has_sync_point: bool) -> None:
+        """What is still in a buffer belongs to the step before."""
+        if has_sync_point or self._is_catching_up():
+            self._flush()
+        self._step = step
+
+    def pass_sync_point(self, step: int, *, is_in_step: bool) -> None:
+        self._flush()
+        self._position = 2 * step + (not is_in_step)
+
+    def drop_first_lines(self) -> None:
+        """Call it at the first sync point of a script that has begun at step 0 again."""
+        for log, found in list(self._found.items()):
+            if found is not None and log.is_file():
+                self._pieces.remove_last(log, lambda piece: piece.written_at > self._started and not piece.position)
+                if _measure(log) == found.status.st_size:  # (the next start, too, goes by that time)
+                    with suppress(OSError):
+                        os.utime(log, ns=(found.status.st_atime_ns, found.status.st_mtime_ns))
+
+    def describe(self) -> dict[str, tuple[int, str]]:
+        """Return the size and the digest of each log inside ``--output``, by its name there."""
+        found = {}
+        for name in self._names.copy():
+            if size := _measure(path := Path(self._output or "", name)):
+                found[name] = size, sample_digest(path, size)
+        return found
+
+    def arrive(self, described: Mapping[str, Sequence[Any]], *, is_leader: bool) -> None:
+        """Call it after :meth:`pass_sync_point`, at the place of a history with this description."""
+        if not self._is_needed:
+            return
+        self._names.update(described if self._output else ())
+        for name, (size, digest) in described.items() if is_leader and self._output else ():
+            path = Path(self._output or "", name)
+            if _measure(path) > size and sample_digest(path, size) == digest:
+                self._pieces.cut(path, size)
+        for log in self._pieces.list_logs():
+            if lines := self._pieces.remove_last(log, self._is_later):
+                self._repeated[log] = LogEnd(most_lines=lines)
+
+    def _is_later(self, piece: Piece) -> bool:
+        return piece.position >= self._position and piece.written_at < self._started
+
+
+def _is_log(file: Any, name: str) -> bool:
+    """A binary file with another name may be a download."""
+    mode = getattr(file, "mode", "")
+    if "tfevents" in os.path.basename(name):
+        return "r" not in mode
+    is_wanted = "a" in mode and (isinstance(file, io.TextIOBase) or is_named_like_log(name))
+    return is_wanted and stat.S_ISREG(os.fstat(file.fileno()).st_mode)
+
+
+def _has_events(path: Path) -> bool:
+    return "tfevents" in path.name
+
+
+def _measure(path: Path) -> int:
+    with suppress(OSError):
+        return path.stat().st_size
+    return 0

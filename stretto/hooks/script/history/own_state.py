@@ -21,6 +21,7 @@ from typing import Any, Final, Protocol
 from torch import Tensor
 
 from ...data.shuffle_state import ShuffleState
+from ...files.config import UndoConfig
 from ...messages.leader import OwnHistory, TrainingHistory
 from ...shared.logging import logger
 from ...shared.reasons import Cause, because
@@ -78,7 +79,7 @@ class FrameworkState(Protocol):
 
 
 class OwnState:
-    """``wait_for_files`` waits for the machine process. ``output`` is the folder of ``--output``, if any.
+    """``wait_for_files`` waits for the machine process. ``files`` says where the script's files are.
 
     Attributes:
         framework: the one that is running a training, if any.
@@ -96,7 +97,7 @@ class OwnState:
         controller: StepController,
         schedules: ScheduleStates,
         wait_for_files: Callable[[], None],
-        output: str,
+        files: UndoConfig | None,
         verdict: Verdict,
         *,
         shuffle: ShuffleState,
@@ -106,7 +107,7 @@ class OwnState:
         self._shuffle = shuffle
         self._controller = controller
         self._schedules = schedules
-        self._output = output
+        self._output = "" if files is None else files.root
         self._files = CallbackFiles(controller.training.machine, wait_for_files)
         self._callbacks = CallbackStates()
         self.framework: FrameworkState | None = None
@@ -118,7 +119,8 @@ class OwnState:
         self.awaits_past = False
         self.tensors = LoopTensors()
         self.past = Past()
-        self.logs = AppendedLogs(output)
+        self.logs = AppendedLogs(files, self._is_catching_up)
+        self._has_first_lines = is_restarted
         self.is_leader: Callable[[], bool] = lambda: False
         self.on_callbacks: Callable[[Sequence[object]], None] = lambda _: None
         self.own_shuffle: str | None = None
@@ -193,6 +195,10 @@ class OwnState:
         """A machine that trains alone has the journal of ``files/rewind.py`` instead."""
         return self._controller.division.is_in_lockstep and not self._controller.training.is_alone
 
+    def _is_catching_up(self) -> bool:
+        is_behind = self._received is not None or not self._controller.orders.may_save
+        return is_behind and self._shares_steps and not self._has_first_lines
+
     def describe_callbacks(self) -> str:
         self._watch()
         return json.dumps(self._callbacks.describe(self.roots))
@@ -221,6 +227,7 @@ class OwnState:
     def after_step(self, *, is_repeating: bool = False) -> None:
         self.end_setup()
         self._schedules.on_step()
+        self.logs.after_step(self._controller.counter.global_step, has_sync_point=self._controller.syncs.is_due)
         if not self._controller.counter.is_step_complete:
             return
         self.adopt_if_due(is_in_step=True)
@@ -240,6 +247,9 @@ class OwnState:
             self._controller.syncs.request_sync()
 
     def after_sync(self, *, is_in_step: bool, has_checkpoint: bool) -> None:
+        if self._has_first_lines and self._shares_steps and not has_checkpoint:
+            self.logs.drop_first_lines()
+        self._has_first_lines = False
         if not self.awaits_past:
             self.adopt_if_due(is_in_step=is_in_step)
             return
@@ -290,6 +300,7 @@ class OwnState:
         there = step, not history.is_in_step
         if here < there:
             return
+        self.logs.pass_sync_point(step, is_in_step=history.is_in_step)
         self._received = None
         self._has_past = True
         self.adopt_callbacks(history.callbacks, has_variables=self.past.awaits_state)
@@ -300,7 +311,8 @@ class OwnState:
         else:
             self._shuffle.adopt(history.shuffle)
             self._adopt_tensors()
-            self.logs.adopt(json.loads(history.appended or "{}").get("logs", {}), cuts=self.is_leader())
+            if self._shares_steps:
+                self.logs.arrive(json.loads(history.appended or "{}").get("logs", {}), is_leader=self.is_leader())
         self.tensors.forget()
         self.past.arrive()
 
