@@ -38,6 +38,7 @@ from .past.last_checkpoint import LastCheckpoint
 from .past.loop import LoopPast
 from .restarted_files import guard_files
 from .resuming.resumption import Resumption
+from .resuming.saved_files import SavedFiles
 from .resuming.variable_watch import VariableWatch
 from .resuming.variables import Variables
 from .script.model.modules import Modules
@@ -133,12 +134,14 @@ def _train_again(settings: Settings, process: CommandProcess) -> None:
     """Let this process run by itself. If it trains, the run has left that training behind."""
 
     def on_step(*_: object) -> None:
-        if next(steps) == (0 if process.is_known else 1):  # (a single step makes no round)
+        process.watch.step = next(steps)
+        if process.watch.step == (1 if process.is_known else 2):  # (a single step makes no round)
             process.note_training()
             _say(f"training {process.number + 1} of this command runs again, because {process.obstacle}")
 
     seed_process(settings.options.seed)
-    steps = count()
+    steps = count(1)
+    SavedFiles(process, is_inventing=bool, fail=process.train_again).install()
     register_optimizer_step_post_hook(on_step)
 
 
