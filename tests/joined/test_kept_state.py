@@ -104,6 +104,15 @@ def test_a_finished_training_whose_loop_edits_the_weights_is_not_trained_again(j
     assert is_as_alone(training) and "begins again" not in training.said
 
 
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("habits", [(), ("best file",)], ids=str)
+@pytest.mark.parametrize("loop", ["lightning", "trainer"])
+def test_a_callback_of_a_finished_training_updates_its_average_once_in_the_last_step(jobs, loop, habits):
+    training = jobs(loop=loop, trainings="teacher", habits=habits, keeps=("AverageInPlace", "AverageOfState"))
+    training.finish(Stop(0.75))
+    assert is_as_alone(training) and "begins again" not in training.said
+
+
 OPTIMIZED = """
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 1))
     optimizer = torch.optim.Adam(model.parameters(), 0.01)

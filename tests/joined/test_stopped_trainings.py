@@ -21,7 +21,7 @@ def draw_stops(rng, *, has_output):
     return [Stop(rng.random(), rng.choice(ways), has_output and rng.random() < 0.4) for _ in range(rng.randint(1, 3))]
 
 
-@pytest.mark.parametrize("seed", list_seeds([2, 19, 36], [4, 6, 11, 17, 24, 31, 38, 1040, 1114]))
+@pytest.mark.parametrize("seed", list_seeds([2, 19, 36], [4, 6, 11, 17, 24, 31, 38, 1040, 1114, 1253]))
 def test_a_stopped_script_ends_with_the_weights_files_and_numbers_that_it_has_alone(jobs, seed, record_property):
     rng = random.Random(-seed)
     has_output = rng.random() < 0.7

@@ -149,7 +149,7 @@ class Resumption:
         if self.is_alone:  # (the next sync point may be many steps away)
             self._modules.survey(begins_training=False)
         if not self.is_replaying and self.is_alone:
-            self._trainings.begin_next(optimizer)
+            self._trainings.begin_next(optimizer, self._of_framework and self._of_framework["variables"])
 
     def _load_weights(self, proceed: Function, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         self._restore_again()
@@ -210,6 +210,14 @@ class Resumption:
         if self._must_restore_again and self._ending is not None:
             self._must_restore_again = False
             self._trainings.restore_tensors(self._ending["place"])
+            if self._controller.training.is_run_by_trainer:
+                self._restore_callbacks()
+
+    @unrecorded
+    def _restore_callbacks(self) -> None:
+        """They have run once more since the last update, although their variables include that."""
+        if self._ending is not None and self.is_exact:
+            self.variables.adopt(self._ending["variables"])
 
     def _after_framework(self) -> None:
         if not self.is_replaying:
@@ -217,6 +225,7 @@ class Resumption:
             self._of_framework = {"variables": self.variables.describe(), "files": self._describe_files()}
         elif self._ending is not None and self._ending["at end"] is not None:
             set_states(self._ending["at end"])
+            self._restore_callbacks()
 
     def _describe_end(self, place: Place) -> dict[str, Any]:
         """That of a framework is from before the next one has made its folders. A plain loop has its last save."""

@@ -142,8 +142,8 @@ class FinishedTrainings:
                     found[f"{one.name}.{key}"] = x
         return {name: part for name, x in found.items() if has_storage(part := local_part(x))}
 
-    def begin_next(self, optimizer: torch.optim.Optimizer) -> None:
-        """Another optimizer is about to make its first step."""
+    def begin_next(self, optimizer: torch.optim.Optimizer, variables: dict[str, Any] | None) -> None:
+        """Another optimizer is about to make its first step. A framework has ended with these ``variables``."""
         self.copy_model()
         if (ending := self._ending) is None:
             return
@@ -151,6 +151,7 @@ class FinishedTrainings:
         is_replaced = not self._rank.trained_ids.isdisjoint(map(id, parameters_of([optimizer])))
         self._known |= self._copied if ending["is_exact"] and not is_replaced else {}
         ending |= {"at end": self._at_end, "size": ending.get("size", 0) * is_replaced}
+        ending |= {"variables": variables} if variables else {}
         with self._watch.paused(), suppress(OSError):  # (without these, a replay notices that it lacks the model)
             if ending["is_exact"]:
                 self._attachments.rename(self._unconfirmed, self._name(place, "tensors"))
