@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -11,6 +12,13 @@ from .undo_log import resolve
 
 _WORD: Final = re.compile(r"""(>>\s*)?(?:'([^']+)'|"([^"]+)"|([^\s'"<>|;&=]+))""")
 _MAX_LENGTH: Final = 255
+
+
+def find_files_of_call(args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[Path, bool]:
+    """The same as :func:`find_named_files`, for the arguments of ``os.system()`` or ``subprocess.run()``."""
+    command = args[0] if args else kwargs.get("args", kwargs.get("command"))
+    is_valid = isinstance(command, (str, bytes, os.PathLike, list, tuple))
+    return find_named_files(command, kwargs.get("cwd")) if is_valid else {}
 
 
 def find_named_files(command: Any, folder: Any = None) -> dict[Path, bool]:

@@ -23,7 +23,7 @@ from ..shared.features import Feature
 from ..shared.saved_files import MAX_SETTINGS_BYTES, checksum_of_source
 from .config import CACHES, SYSTEM_FOLDERS, TRACKERS
 from .journal import Journal, Written
-from .memory_maps import find_writable, identify_content
+from .memory_maps import MemoryMaps, find_writable
 from .saved_versions import keep_for_saves
 from .undo_log import ARCHIVE, copy_file, detach, link_or_copy, list_open_files, resolve, walk_files
 
@@ -67,12 +67,13 @@ class FileWatch:
         self._busy_threads: set[int] = set()
         self._open_sizes: dict[Path, int] = {}
         self._updated_at: dict[Path, int] = {}
-        self._mapped: dict[Path, int | None] = {}
+        self.maps = MemoryMaps(journal)
         self._writers = WeakSet[Any]()
 
     def install(self) -> None:
         points.AUDIT.set(Feature.JOURNAL, self._on_event)
         points.OPEN.set(Feature.JOURNAL, self._open)
+        points.MEMMAP_WRITE.set(Feature.JOURNAL, self._write_map)
         points.ADD_EVENT.set(Feature.JOURNAL, self._add_event)
         os.register_at_fork(after_in_child=self._after_fork)
         for descriptor, path in self._list_redirections():
@@ -381,19 +382,20 @@ class FileWatch:
 
     # Files in memory
 
-    def _on_map(self, path: Path | None) -> None:
-        """Remember the content of a file that has stayed in place for a replay. A loader fills a cache."""
-        if path is None or path in self._mapped or self.is_loading or os.getpid() != self.pid or not self.counts(path):
-            return
-        with self.paused():
-            self.journal.refresh()
-            if path not in self.journal.replayed and path not in self.journal.list_results():
-                self._mapped[path] = identify_content(path)
+    @property
+    def _is_script(self) -> bool:
+        """A loader fills a cache."""
+        return not self.is_loading and os.getpid() == self.pid
 
-    def list_changed_maps(self) -> list[Path]:
-        """Return those of these files that the replay has changed, as by adding to them once more."""
-        with self.paused():
-            return [path for path, before in self._mapped.items() if identify_content(path) not in (before, None)]
+    def _on_map(self, path: Path | None) -> None:
+        if path is not None and self._is_script and self.counts(path):
+            with self.paused():
+                self.maps.on_map(path)
+
+    def _write_map(self, proceed: Function, array: Any, /, *args: Any) -> None:
+        if self.step and array.filename and array.mode != "c" and self._is_script:
+            self.maps.writes[array.filename] += 1
+        proceed(array, *args)
 
     # Reading
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from ..files.journal import Written
 from ..files.processes import CommandProcess
-from ..files.programs import find_named_files
+from ..files.programs import find_files_of_call
 from ..files.saved_versions import is_wrong, mark_wrong
 from ..files.undo_log import resolve, walk_files
 from ..intercept import points
@@ -106,10 +106,9 @@ class SavedFiles:
         self._watch.flush()
 
     def _following(self, args: Any, kwargs: Any) -> AbstractContextManager[None]:
-        command = args[0] if args else kwargs.get("args", kwargs.get("command"))
-        if self._watch.is_paused or not isinstance(command, (str, bytes, os.PathLike, list, tuple)):
+        if self._watch.is_paused or not (paths := find_files_of_call(args, kwargs)):
             return nullcontext()
-        paths = find_named_files(command, kwargs.get("cwd"))
+        command = args[0] if args else kwargs.get("args", kwargs.get("command"))
         paths = dict.fromkeys(self._watch.list_written_in(paths), False) | paths
         for path in paths:
             if not (_REMOVAL.match(str(command)) and is_left_out(path)):
@@ -125,7 +124,8 @@ class SavedFiles:
         """Add the files to the next save."""
         self._flush()
         with self._watch.paused():
-            self._process.attachments.write(attachments.FILES, self._process.files.describe_save())
+            save = self._process.files.describe_save() | {"maps": self._watch.maps.describe()}
+            self._process.attachments.write(attachments.FILES, save)
 
     # The replay
 
@@ -171,17 +171,17 @@ class SavedFiles:
 
     def _restore(self) -> None:
         journal = self._watch.journal
-        changed = self._watch.list_changed_maps()
-        own = [path for path in changed if path in journal.written and journal.written[path].is_new]
         with self._watch.paused():
             save = self._process.attachments.read(attachments.FILES) or _NO_FILES
+            changed = self._watch.maps.arrive(save.get("maps", {}))
+            own = [path for path in changed if path in journal.written and journal.written[path].is_new]
             for path in (*self._process.files.databases.list_ahead(save["time"]), *sorted({*changed} - {*own})):
                 self._process.on_repeated_write(path)
             moved, unfit = self._process.files.restore(save)
             for path in own:  # (the next start then does not find it)
                 journal.add("written", path, Written(is_of_training=True))
         if own:
-            self._fail(f"the replay has repeated its changes to {_name(own)}. Keep that array in memory, and save it")
+            self._fail(f"the replay cannot repeat its changes to {_name(own)}. Keep that array in memory, and save it")
         if unfit:
             self._fail(f"the script has {_name(unfit)} open, which cannot be restored")
         for former, path in moved.items():
