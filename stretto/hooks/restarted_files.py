@@ -20,10 +20,11 @@ from torch.utils.data import get_worker_info
 
 from .data.rank_data import RankData
 from .files.guard import FileGuard
+from .files.programs import find_files_of_call
 from .files.shared_paths import share_paths
 from .files.undo_log import list_open_files
 from .intercept import points
-from .intercept.patch import replace
+from .intercept.patch import Function, replace
 from .script.history.past import Past
 from .shared.checkpoints import is_checkpoint_name
 from .shared.features import Feature
@@ -131,6 +132,23 @@ class CatchUpFiles:
             self._unchanged[path] = self._find_past().recorded_at
         return self.lacks_weights
 
+    def run_program(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
+        """A program may replace any file that the script names, as ``cp last.pt best.pt`` does."""
+        if not (self.lacks_weights and self._data.controller.division.is_in_lockstep):
+            return proceed(*args, **kwargs)
+        named = (path for path, appends in find_files_of_call(args, kwargs).items() if not appends)
+        paths = [path for path in named if not os.access(path, os.X_OK)]
+        earlier = {*self._unchanged, *self._created}
+        for path in paths:
+            self._guard.before_write(path, keeps_content=True)
+        times = {path: _find_time(path) for path in paths if path not in earlier}
+        try:
+            return proceed(*args, **kwargs)
+        finally:
+            for path in (path for path, before in times.items() if _find_time(path) == before):
+                self._unchanged.pop(path, None)
+                self._created.discard(path)
+
     def _keep(self, path: Path) -> None:
         if not self._has_caught_up:
             self._has_originals = True
@@ -153,6 +171,7 @@ def guard_files(guard: FileGuard, data: RankData, find_past: Callable[[], Past])
         return
     files = CatchUpFiles(guard, data, find_past)
     _guard_compiled_writers(guard, files.skips_save)
+    points.PROGRAM.set(Feature.FILE_GUARD, files.run_program)
     points.STEP_END.set(Feature.FILE_GUARD, files.on_step)
     points.NEW_OPTIMIZER.set(Feature.FILE_GUARD, lambda _: guard.end_setup())
 
