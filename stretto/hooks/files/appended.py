@@ -5,27 +5,34 @@ from __future__ import annotations
 import fcntl
 import os
 import struct
-import time
 from collections.abc import Callable
 from contextlib import suppress
-from itertools import pairwise, takewhile
+from itertools import pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
+from zlib import crc32
 
 from .undo_log import walk_files
 
-_FORMAT: Final = struct.Struct("<qqqqqd")
+_FORMAT: Final = struct.Struct("<qqqqqdIII")
 
 
 class Piece(NamedTuple):
-    """The bytes of one write. ``position`` is that of the last sync point before it, and ``step`` the last step."""
+    """The bytes of one write. One without any marks a cut.
 
-    position: int
-    step: int
+    Attributes:
+        position, step: those of the last sync point and the last step before it.
+    """
+
     start: int
     end: int
-    lines: int
-    written_at: float
+    lines: int = 0
+    position: int = 0
+    step: int = 0
+    written_at: float = 0.0
+    checksum: int = 0
+    machine: int = 0
+    rank: int = 0
 
 
 class AppendedPieces:
@@ -53,29 +60,36 @@ class AppendedPieces:
                 os.close(descriptor)
 
     def read(self, log: Path) -> list[Piece]:
-        """Return those that the log still has. A piece replaces all that have reached beyond its start."""
-        pieces: list[Piece] = []
-        with suppress(OSError):
-            size = log.stat().st_size
-            raw = self._file_of(log).read_bytes()
-            for piece in map(Piece._make, _FORMAT.iter_unpack(raw[: len(raw) - len(raw) % _FORMAT.size])):
-                while pieces and pieces[-1].end > piece.start:
-                    pieces.pop()
-                pieces.append(piece)
-            return [piece for piece in pieces if piece.start < piece.end <= size]
+        """Return those whose bytes the log still has, in their order."""
+        with suppress(OSError), log.open("rb") as file:
+            found: list[Piece] = []
+            for piece in sorted(self._read_uncut(log), key=lambda one: (one.start, -one.written_at)):
+                file.seek(piece.start)
+                is_there = crc32(file.read(piece.end - piece.start)) == piece.checksum
+                if is_there and not (found and piece.start < found[-1].end):
+                    found.append(piece)
+            return found
         return []
 
-    def remove_last(self, log: Path, is_unwanted: Callable[[Piece], bool]) -> int:
-        """Cut off the last pieces. If other bytes lie among or after them, only return how many lines they have."""
+    def _read_uncut(self, log: Path) -> list[Piece]:
+        raw = self._file_of(log).read_bytes()
+        pieces: list[Piece] = []
+        for piece in map(Piece._make, _FORMAT.iter_unpack(raw[: len(raw) - len(raw) % _FORMAT.size])):
+            if piece.start < piece.end:
+                pieces.append(piece)
+            else:
+                pieces = [one for one in pieces if one.end <= piece.start]
+        return pieces
+
+    def remove_last(self, log: Path, is_unwanted: Callable[[Piece], bool]) -> list[Piece]:
+        """Cut off the unwanted pieces. If other bytes lie among or after them, return them instead."""
         with suppress(OSError), self._file_of(log).open("rb") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            unwanted = list(takewhile(is_unwanted, reversed(self.read(log))))[::-1]
-            if not unwanted:
-                return 0
-            if unwanted[-1].end < log.stat().st_size or any(a.end < b.start for a, b in pairwise(unwanted)):
-                return sum(piece.lines for piece in unwanted)
-            self.cut(log, unwanted[0].start)
-        return 0
+            if unwanted := list(filter(is_unwanted, self.read(log))):
+                if unwanted[-1].end < log.stat().st_size or any(a.end < b.start for a, b in pairwise(unwanted)):
+                    return unwanted
+                self.cut(log, unwanted[0].start)
+        return []
 
     def cut(self, log: Path, size: int) -> None:
         """``os.truncate()`` would make the guard of earlier files replace a log that the script has open."""
@@ -84,4 +98,4 @@ class AppendedPieces:
             os.ftruncate(descriptor, size)
         finally:
             os.close(descriptor)
-        self.add(log, Piece(0, 0, size, size, 0, time.time()))
+        self.add(log, Piece(size, size))

@@ -22,6 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 from weakref import WeakSet
+from zlib import crc32
 
 from ...files.appended import AppendedPieces, Piece
 from ...files.config import CACHES, TRACKERS, UndoConfig
@@ -30,6 +31,7 @@ from ...intercept import points
 from ...intercept.patch import Function, replace_raw_write
 from ...shared.features import Feature
 from ...shared.saved_files import sample_digest
+from ...shared.torch_internals import find_rank
 
 
 class _Found(NamedTuple):
@@ -45,13 +47,14 @@ class AppendedLogs:
     ``is_catching_up`` tells whether the script is between its first sync point and its arrival.
     """
 
-    def __init__(self, config: UndoConfig | None, is_catching_up: Callable[[], bool]) -> None:
+    def __init__(self, config: UndoConfig | None, machine: int, is_catching_up: Callable[[], bool]) -> None:
         config = config or UndoConfig(folder="", root="", archive="")
         self._is_needed = bool(config.appended)
         self._pieces = AppendedPieces(config.appended)
         self._output = Path(config.root) if not Path.cwd().is_relative_to(config.root) else None
         self._started = config.started
         self._is_catching_up = is_catching_up
+        self._machine = machine
         self._pid = os.getpid()
         self._position = self._step = 0
         self._names: set[str] = set()
@@ -103,7 +106,7 @@ class AppendedLogs:
         with suppress(OSError):
             status = log.stat()
             if steps := [piece.step for piece in self._pieces.read(log) if piece.written_at < self._started]:
-                return _Found(status, steps[-1])
+                return _Found(status, max(steps))
             if self._is_in_output(log) and status.st_size and status.st_ctime < self._started:
                 return _Found(status, None)
         return None
@@ -124,14 +127,22 @@ class AppendedLogs:
             if not _has_events(log) and self._is_repeated(log) and b"Traceback" not in new:
                 return len(data)
             new = self._repeated[log].add(new) if log in self._repeated else new
-            before = os.fstat(descriptor)
+            before = os.lseek(descriptor, 0, os.SEEK_SET)  # (an append moves it to the end)
         count = write(new)
         with suppress(Exception):
-            # Under --local, the path may show another copy's version.
-            if before and os.path.samestat(before, now := log.stat()) and now.st_size == before.st_size + count:
-                piece = Piece(self._position, self._step, before.st_size, now.st_size, new.count(b"\n"), time.time())
-                self._pieces.add(log, piece)
+            end = os.lseek(descriptor, 0, os.SEEK_CUR)
+            # Under --local, a copy may write nothing, or to a hidden version.
+            if count and end != before and os.path.samestat(os.fstat(descriptor), log.stat()):
+                self._note(log, new[:count], end)
         return len(data) - len(new) + count
+
+    def _note(self, log: Path, data: bytes, end: int) -> None:
+        place = end - len(data), end, data.count(b"\n")
+        moment = self._position, self._step, time.time()
+        self._pieces.add(log, Piece(*place, *moment, crc32(data), *self._find_writer()))
+
+    def _find_writer(self) -> tuple[int, int]:
+        return self._machine, find_rank()
 
     def _add_event(self, proceed: Function, writer: Any, /, *args: Any, **kwargs: Any) -> Any:
         """TensorBoard writes in a thread, which may be steps behind."""
@@ -184,7 +195,8 @@ class AppendedLogs:
             if _measure(path) > size and sample_digest(path, size) == digest:
                 self._pieces.cut(path, size)
         for log in self._pieces.list_logs():
-            if lines := self._pieces.remove_last(log, self._is_later):
+            later = self._pieces.remove_last(log, self._is_later)
+            if lines := sum(piece.lines for piece in later if (piece.machine, piece.rank) == self._find_writer()):
                 self._repeated[log] = LogEnd(most_lines=lines)
 
     def _is_later(self, piece: Piece) -> bool:

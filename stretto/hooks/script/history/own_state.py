@@ -119,7 +119,7 @@ class OwnState:
         self.awaits_past = False
         self.tensors = LoopTensors()
         self.past = Past()
-        self.logs = AppendedLogs(files, self._is_catching_up)
+        self.logs = AppendedLogs(files, controller.training.machine, self._is_catching_up)
         self._has_first_lines = is_restarted
         self.is_leader: Callable[[], bool] = lambda: False
         self.on_callbacks: Callable[[Sequence[object]], None] = lambda _: None
