@@ -72,6 +72,16 @@ def test_a_file_that_was_replaced_or_deleted_after_the_save_is_back(script, size
     assert (Path("best.pt").read_bytes(), Path("epoch-1.pt").read_bytes()) == (b"a" * size, b"b" * size)
 
 
+def test_a_folder_that_the_setup_has_made_stays_although_another_copy_had_made_it_at_first(script):
+    save = script.files.describe_save()
+    script.files.hide(save["files"], save["time"], ())
+    script.watch.step = 0
+    script.watch._on_event("os.mkdir", ("out", 0o777, -1))
+    os.mkdir("out")
+    script.files.restore(save)
+    assert Path("out").is_dir()
+
+
 @pytest.mark.parametrize("has_room", [True, False])
 def test_a_later_version_does_not_pass_for_the_saved_one_although_their_samples_agree(script, monkeypatch, has_room):
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=has_room * 10 * LARGE))

@@ -313,7 +313,9 @@ class RunFiles:
         saved = {path: one for path, one in self._read(save["files"]).items() if not self._is_shared(path)}
         names = _Names(saved, journal.replayed)
         in_use = list_open_files()
-        self._discard_replay(keeps=in_use | {names.translate(path) for path in saved})
+        # Under --local, another copy may have made a folder of the setup first, so that the save does not have it.
+        folders = {path for path, one in journal.replayed.items() if one.is_folder and not one.step}
+        self._discard_replay(keeps=in_use | folders | {names.translate(path) for path in saved})
         (journal.folder / "rewound").unlink()  # From here on, a path may have a file of the run.
         begin_keeping(journal, save["time"])
         for path in sorted(path for path, one in saved.items() if one.is_folder):
