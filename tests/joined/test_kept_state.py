@@ -1,6 +1,7 @@
 """A restarted script has all that its loop has kept, or else its training begins again."""
 
 import re
+from textwrap import dedent, indent
 
 import pytest
 from stopped_jobs import Stop
@@ -46,6 +47,14 @@ def test_a_moving_average_in_plain_tensors_is_restored_beside(jobs, before, insi
     training = jobs(source=AVERAGED.format(before=before, inside=inside))
     training.finish(Stop(0.6))
     assert is_as_alone(training) and "begins again" not in training.said
+
+
+def test_a_loop_in_a_thread_of_its_own_gets_its_moving_average_back(jobs):
+    lines = dedent(AVERAGED.format(before="", inside="update()"))
+    start = "import threading\n(thread := threading.Thread(target=train)).start()\nthread.join()"
+    training = jobs(source=f"def train():{indent(lines, '    ')}\n{start}")
+    training.finish(Stop(0.6, "power cut"))
+    assert is_as_alone(training) and "replays its" in training.said and "begins again" not in training.said
 
 
 def test_a_moving_average_that_compiled_code_updates_is_computed_again(jobs):
@@ -302,7 +311,9 @@ UNSEEN = {
     model = Noting(4, 1)
     optimizer = torch.optim.Adam(model.parameters(), 0.01)
     def find_loss():
-        return model(torch.randn(8, 4), kept).square().mean()
+        if step % 10 == 0:
+            kept.append([])
+        return model(torch.randn(8, 4), kept[-1]).square().mean()
     """,
     "generator in an object of the optimizer": """
     import argparse

@@ -197,6 +197,7 @@ class LoopPast(Past):
             self._variables.before_step(optimizer, closures)
 
     def _after_update(self) -> None:
+        self._own.threads.loop_thread = get_ident()
         self._variables.after_step()
         if not self._is_in_lockstep or self._find_position() != self._position:
             self._end_interval()

@@ -24,6 +24,7 @@ from ..intercept import points
 from ..intercept.patch import Function, assigned, wrap
 from ..shared.features import Feature
 from ..shared.torch_internals import (
+    changes_tensors,
     has_parameters,
     insert_function_mode,
     is_transforming,
@@ -67,6 +68,8 @@ class LoopCalls(TorchFunctionMode):
         self._is_after_update = False
         self.reads_gradients = False
         self._writing = writing
+        self._changes_tensors: dict[str, bool] = {}
+        """For each scripted function."""
         self.on_copy: Callable[[list[Tensor], list[Tensor]], None] | None = None
         self.call: Callable[[Any, str, Any, Any], Any] = lambda func, _, args, kwargs: func(*args, **kwargs)
 
@@ -146,16 +149,21 @@ class LoopCalls(TorchFunctionMode):
     def _call_scripted(self, proceed: Function, function: Any, /, *args: Any, **kwargs: Any) -> Any:
         if not self._is_following:
             return proceed(function, *args, **kwargs)
-        return self._call_unseen(self._follow_scripted, partial(proceed, function), args, kwargs)
+        name = f"{getattr(function, 'qualified_name', '')} {function.schema}"
+        if name not in self._changes_tensors:
+            self._changes_tensors[name] = changes_tensors(function.inlined_graph)
+        call = partial(proceed, function)
+        return self._call_unseen(self._follow_scripted, call, args, kwargs, may_write=self._changes_tensors[name])
 
-    def _follow_scripted(self, function: Function, args: Any, kwargs: Any) -> Any:
-        """It may change any tensor that it gets, also through ``data``, which leaves no trace."""
+    def _follow_scripted(self, function: Function, args: Any, kwargs: Any, *, may_write: bool) -> Any:
+        """If it may write, that may be any tensor that it gets, also through ``data``, which leaves no trace."""
         inputs = list_tensors((args, kwargs))
-        with self._writing(inputs):
+        targets = inputs if may_write else []
+        with self._writing(targets):
             result = function(*args, **kwargs)
             with without_subclasses():
                 kept = self._kept
-                own = [x for x in inputs if not (kept.is_of_model(x) or x.requires_grad or is_stand_in(x))]
+                own = [x for x in targets if not (kept.is_of_model(x) or x.requires_grad or is_stand_in(x))]
                 kept.on_write("scripted", args, inputs, own)
                 kept.on_call("scripted", args, inputs, list_tensors(result))
         return mark(result) if any(map(is_stand_in, inputs)) else result

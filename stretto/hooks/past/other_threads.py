@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from threading import Thread
+from threading import Thread, get_ident
 from typing import Any, Final
 
 import torch
@@ -31,7 +31,11 @@ _LABEL: Final = "another thread"
 
 
 class OtherThreads(TorchFunctionMode):
-    """The function mode of the threads that start before a replay is over. ``writing`` surrounds their changes."""
+    """The function mode of the threads that start before a replay is over. ``writing`` surrounds their changes.
+
+    Attributes:
+        loop_thread: the one that makes the updates. It need not be the main thread.
+    """
 
     def __init__(
         self,
@@ -45,6 +49,7 @@ class OtherThreads(TorchFunctionMode):
         self._kept = kept
         self._verdict = verdict
         self._writing = writing
+        self.loop_thread: int | None = None
 
     def install(self) -> None:
         points.THREAD_RUN.set(Feature.KEPT, self._run)
@@ -81,4 +86,4 @@ class OtherThreads(TorchFunctionMode):
 
     @property
     def _has_wrong_weights(self) -> bool:
-        return self._kept.is_replaying() and not self._mode.is_exact
+        return get_ident() != self.loop_thread and self._kept.is_replaying() and not self._mode.is_exact

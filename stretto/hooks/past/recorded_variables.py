@@ -28,6 +28,7 @@ class RecordedVariables:
         self, module: nn.Module, call: Callable[[Any], Any], arguments: Sequence[object], shapes: Any
     ) -> Any:
         """Return ``call(shapes)``, which skips or computes this model."""
+        self._watch.variables.follow_arguments(module, arguments)
         counts = self._count_items()
         result = self._watch.call_model(module, lambda: call(shapes), arguments)
         self._follow_changes(counts)

@@ -78,7 +78,7 @@ class VariableWatch:
         if count >= _SURVEYED_CALLS or len(self._calls) > _SURVEYED_MODELS:
             return self.variables.watch_outer(call)
         self._calls[module] = count + 1
-        repeated = [x for x in arguments if id(x) in self._arguments.get(module, ())]
+        repeated = {position: x for position, x in enumerate(arguments) if id(x) in self._arguments.get(module, ())}
         self._arguments[module] = set(map(id, arguments))
         return self.variables.watch_call(module, call, repeated)
 

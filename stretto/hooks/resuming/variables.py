@@ -10,7 +10,7 @@ import copy
 import inspect
 import random
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from functools import partial
 from itertools import islice
 from types import ModuleType, SimpleNamespace
@@ -40,6 +40,7 @@ _OF_OPTIMIZERS: Final = ("defaults", "state", "param_groups")
 _WRAPPERS: Final = ("torch.nn.parallel", "torch.distributed", "torch._dynamo", "torch.jit", "torch.fx")
 _LIGHTNING: Final = ("lightning", "pytorch_lightning")
 _PLAIN: Final = (bool, int, float, str, type(None))
+_ARGUMENT: Final = "argument "
 _DEPTH: Final = 3
 _ACTIVATION_BYTES: Final = 1 << 20
 """A larger tensor with a graph is from the last forward pass. Unless it is an RNN's state, the next one replaces it."""
@@ -138,6 +139,7 @@ class Variables:
         """The candidates that hooks of the backward pass may change."""
         self._callbacks: dict[str, object] = {}
         self._surveyed: set[str] = set()
+        self._has_changed_arguments = False
 
     def _list_of_callbacks(self) -> dict[str, _Variable]:
         """Return their attributes, and the outer variables."""
@@ -179,13 +181,13 @@ class Variables:
         self._initial = {name: _summarize(one) for name, one in self._outer.items()} | self._initial
         self._initial |= {name: _summarize(one) for name, one in own}
 
-    def watch_call(self, module: nn.Module, call: Callable[[], Any], arguments: Sequence[object]) -> Any:
-        """Return ``call()``, and note the variables that it changes. It has got the ``arguments`` before."""
+    def watch_call(self, module: nn.Module, call: Callable[[], Any], arguments: Mapping[int, object]) -> Any:
+        """Return ``call()``, and note the variables that it changes, also among these arguments, by position."""
         layers = set(module.modules())
         own = {name: one for name, one in self._modules.list_named().items() if one in layers and _is_own(one)}
         outer = _list_outer(x for layer in own.values() for x in (type(layer).forward, *list_hooks(layer)))
         self._candidates |= outer
-        outer |= _list_of_arguments(type(module).__name__, arguments)
+        outer |= _list_of_arguments(module, arguments)
 
         def summarize_all() -> dict[str, object]:
             found = outer | {key: x for name, one in own.items() for key, x in _list_of_module(name, one).items()}
@@ -196,8 +198,17 @@ class Variables:
         for name in (name for name, summary in summarize_all().items() if before.get(name) != summary):
             if name in outer:
                 self._outer[name] = self._candidates[name] = outer[name]
+                self._has_changed_arguments |= name.startswith(_ARGUMENT)
             self._of_calls[name] = None
         return result
+
+    def follow_arguments(self, module: nn.Module, arguments: Sequence[object]) -> None:
+        """Call it before a call of a model. The loop may pass a new list in each epoch."""
+        if self._has_changed_arguments:
+            found = _list_of_arguments(module, dict(enumerate(arguments)))
+            known = {name: one for name, one in found.items() if name in self._outer}
+            self._outer |= known
+            self._candidates |= known
 
     def find_backward_hooks(self, new: Sequence[Any]) -> None:
         """The ``new`` ones may be on any tensor."""
@@ -403,9 +414,9 @@ def _hold(x: object) -> _Variable:
     return _Variable(SimpleNamespace(value=x), "value")
 
 
-def _list_of_arguments(model: str, arguments: Sequence[object]) -> dict[str, _Variable]:
-    objects = (x for x in arguments if type(x) in (list, dict) or is_helper(x, None))
-    named = number_alike((f"an argument of {model}", _hold(x)) for x in objects)
+def _list_of_arguments(model: nn.Module, arguments: Mapping[int, object]) -> dict[str, _Variable]:
+    objects = ((position, x) for position, x in arguments.items() if type(x) in (list, dict) or is_helper(x, None))
+    named = {f"{_ARGUMENT}{position + 1} of {type(model).__name__}": _hold(x) for position, x in objects}
     return dict(pair for name, one in named.items() for pair in _with_parts(name, one, _DEPTH))
 
 

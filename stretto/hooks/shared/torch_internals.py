@@ -290,6 +290,14 @@ def list_scripted_attributes(module: nn.Module) -> list[str]:
     return [name for name in names if name not in module._parameters and name not in module._buffers]
 
 
+def changes_tensors(block: Any) -> bool:
+    """Return whether the graph of a scripted function has an operation in place, or calls Python."""
+    return any(
+        "Tensor(a!)" in node.schema() or node.kind() == "prim::PythonOp" or any(map(changes_tensors, node.blocks()))
+        for node in block.nodes()
+    )
+
+
 def is_compiled_wrapper(module: nn.Module) -> bool:
     """Return whether ``torch.compile`` has made this module around another one."""
     return isinstance(module, getattr(sys.modules.get("torch._dynamo.eval_frame"), "OptimizedModule", ()))
