@@ -10,8 +10,9 @@ import pytest
 from stopped_jobs import Stop
 from stopped_jobs import jobs as jobs
 from stopped_jobs import real_pace_jobs as real_pace_jobs
+from support import scripted_policy
 from test_run_files import script as script
-from test_same_training import say_last
+from test_same_training import say_last, use_local_copies
 
 from stretto.hooks.files.databases import follow
 
@@ -121,6 +122,46 @@ def test_a_database_that_another_job_has_written_stays_as_it_is(jobs):
     training.options.append("--resume")
     code, said = say_last(training)
     assert code == 0 and "replays its" in said and (0, "other") in execute(path, "SELECT * FROM losses")
+
+
+OF_MACHINES = """
+    import sqlite3
+    torch.manual_seed(0)
+    database = sqlite3.connect(f"losses-{(sys.argv[1:] or [0])[0]}.db", isolation_level=None)
+    database.execute("PRAGMA synchronous=OFF")
+    database.execute("CREATE TABLE IF NOT EXISTS steps (step)")
+    model = nn.Linear(4, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    data = torch.utils.data.TensorDataset(torch.randn(3200, 4), torch.randn(3200, 1))
+    for step, (x, y) in enumerate(torch.utils.data.DataLoader(data, 32, shuffle=True)):
+        optimizer.zero_grad()
+        nn.functional.mse_loss(model(x), y).backward()
+        optimizer.step()
+        database.execute("INSERT INTO steps VALUES (?)", (step,))
+        pass_moment()
+    torch.save(model.state_dict(), "out/model.pt")
+"""
+
+
+def test_a_machine_that_trains_beside_a_spare_has_each_row_once(jobs):
+    training = use_local_copies(jobs(source=OF_MACHINES.replace("3200", "100").replace("data, 32", "data, 1")))
+    training.script.append("{machine}")
+    training.finish(Stop(0.8))
+    assert "replays its" in training.said
+    assert has_rows_of_script_alone(training, "losses-0.db", "steps")
+
+
+def test_with_shared_steps_a_restart_fails_until_the_database_is_moved_away(jobs, monkeypatch):
+    scripted_policy.share_if_possible(monkeypatch)
+    training = use_local_copies(jobs(source=OF_MACHINES))
+    training.script.append("{machine}")
+    training.run(Stop(0.8))
+    code, said = say_last(training)
+    assert code and "adds its rows to 'losses-0.db' a second time" in said
+    for path in training.project.glob("losses-*"):
+        path.unlink()
+    code, said = say_last(training)
+    assert code == 0 and "continues" in said and has_rows_of_script_alone(training, "losses-0.db", "steps")
 
 
 def test_a_dataset_and_the_database_of_mlflow_are_left_alone(jobs, tmp_path):

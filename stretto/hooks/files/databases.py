@@ -1,7 +1,8 @@
-"""The SQLite databases that the command of a run with one machine writes.
+"""The SQLite databases that a command writes.
 
 A replay gets a database as it was before the first write, and at the save it gets the rows of that moment. One that
 another program has written, or that is large, is never rewound. A replay that would add rows to it again is ended.
+Nor is one rewound for a script that shares its steps, which then supplies no result.
 
 Only SQLite opens these files, since closing a plain file would drop the locks of the script's connections. Each has a
 folder below ``databases/`` in the journal's folder:
@@ -139,10 +140,11 @@ class Databases:
     def would_repeat_rows(self, path: Path, *, is_of_training: bool) -> bool:
         """Return whether a replay finds its rows in a database. A setup may prepare a large one at each start."""
         folder = self._folder_of(path)
+        if not 0 < _time_of(folder / "rows") < self._journal.config.started:
+            return False
         is_data = not is_of_training and _measure(path) > _MAX_BYTES
-        has_rows = 0 < _time_of(folder / "rows") < self._journal.config.started
-        is_in_place = self._journal.is_rewound and not (folder / "later").exists()
-        return has_rows and is_in_place and not (is_data or _is_tracker(path))
+        is_in_place = not (folder / "later").exists() and (self._journal.is_rewound or _has_rows(path))
+        return is_in_place and not (is_data or _is_tracker(path))
 
     def describe(self, saved_at: float) -> dict[str, dict[str, _Counts]]:
         """Return what a save must know of them, by their names, and keep a copy for it."""
@@ -318,6 +320,12 @@ def _count_rows(path: Path) -> _Counts:
         with _connect(path) as database:
             return {name: database.execute(f'SELECT count(*) FROM "{name}"').fetchone()[0] for name in tables}
     return None
+
+
+def _has_rows(path: Path) -> bool:
+    """One that cannot be read now counts as having some."""
+    counts = _count_rows(path)
+    return counts is None or any(counts.values())
 
 
 def _keep(path: Path, copy: Path) -> bool:

@@ -55,6 +55,7 @@ class CommandProcess:
         has_own_pipe: whether a shell script takes its output.
         describe_used: returns the digests of the variables and the files that it has read.
         on_repeated_write: gets a file that has the changes which the script repeats. It may end the script.
+        extended_database: one to which it has added rows, and that still has those of an earlier start.
     """
 
     def __init__(self, config: ResumeConfig) -> None:
@@ -77,6 +78,7 @@ class CommandProcess:
         self.has_own_pipe = _is_other_pipe(config.stdout)
         self.describe_used: Callable[[], dict[str, Any]] = dict
         self.on_repeated_write: Callable[[Path], None] = lambda _: None
+        self.extended_database: Path | None = None
         self._output: list[str] = []
         self._room = _MAX_OUTPUT
         self._has_failed = False
@@ -107,9 +109,8 @@ class CommandProcess:
         if not self._is_child:
             ENTROPY.install(self._choose_seed())
         self.watch.install()
-        if self._config.is_only_machine:
-            points.DATABASE.set(Feature.JOURNAL, self._connect)
-            atexit.register(self.files.databases.before_exit)
+        points.DATABASE.set(Feature.JOURNAL, self._connect)
+        atexit.register(self.files.databases.before_exit)
         if self._config.is_only_machine and not (self._is_child or self.is_finished):
             atexit.register(self._on_exit)
             points.EXIT.set(Feature.JOURNAL, self._exit)
@@ -151,7 +152,9 @@ class CommandProcess:
                 databases.before_upkeep(path)
                 return
             if kind == "rows" and databases.would_repeat_rows(path, is_of_training=self.watch.step > 0):
-                self.on_repeated_write(path)
+                self.extended_database = path
+                if self.watch.journal.is_rewound:
+                    self.on_repeated_write(path)
             databases.before_write(path, self.number, has_rows=kind == "rows")
 
     # The end of a training process

@@ -33,6 +33,7 @@ from .variables import Variables
 
 _PROGRESS_SECONDS: Final = 10.0
 _UNKNOWN_DATA: Final = "its data workers have a dataset of earlier outputs. Load that with num_workers=0"
+_REPEATED_ROWS: Final = "it adds its rows to {!r} a second time. Move that database away before a restart"
 _OTHER_BATCH: Final = "its loader yields other batches than before. Let it keep no state but generators"
 
 
@@ -66,6 +67,8 @@ class Resumption:
         self._awaited_edits: int | None = None
         """After how many edits the weights are those of the finished training."""
         self._must_restore_again = False
+        self._is_in_last_callbacks = False
+        """Whether a replay is between the last update of a finished training and the end of its framework's loop."""
         self._attached_at: Place | None = None
         self._attached_variables: set[str] = set()
         self._of_framework: dict[str, Any] | None = None
@@ -183,6 +186,9 @@ class Resumption:
         elif self.is_alone and self._controller.syncs.has_synced:
             self._trainings.after_update(self._place)
             self._of_framework = None
+        elif (path := self._process.extended_database) and not self._controller.orders.may_save:
+            self._process.extended_database = None
+            self._rank.verdict.fail(_REPEATED_ROWS.format(os.path.relpath(path)))
 
     def _pass_end(self) -> None:
         self._ending = ending = self._trainings.read(self._place)
@@ -191,6 +197,7 @@ class Resumption:
         if ending is None:
             return
         set_states(ending["generators"])
+        self._is_in_last_callbacks = self._controller.training.is_run_by_trainer
         self._restore_if_due()
         is_plain = not self._controller.training.is_run_by_trainer  # (a plain loop writes the later ones itself)
         files = ending.get("files", {}).items()
@@ -210,13 +217,12 @@ class Resumption:
         if self._must_restore_again and self._ending is not None:
             self._must_restore_again = False
             self._trainings.restore_tensors(self._ending["place"])
-            if self._controller.training.is_run_by_trainer:
-                self._restore_callbacks()
+            self._restore_callbacks()
 
     @unrecorded
     def _restore_callbacks(self) -> None:
         """They have run once more since the last update, although their variables include that."""
-        if self._ending is not None and self.is_exact:
+        if self._ending is not None and self.is_exact and self._is_in_last_callbacks:
             self.variables.adopt(self._ending["variables"])
 
     def _after_framework(self) -> None:
@@ -225,7 +231,8 @@ class Resumption:
             self._of_framework = {"variables": self.variables.describe(), "files": self._describe_files()}
         elif self._ending is not None and self._ending["at end"] is not None:
             set_states(self._ending["at end"])
-            self._restore_callbacks()
+        self._restore_callbacks()
+        self._is_in_last_callbacks = False
 
     def _describe_end(self, place: Place) -> dict[str, Any]:
         """That of a framework is from before the next one has made its folders. A plain loop has its last save."""
