@@ -335,6 +335,20 @@ UNSEEN = {
         (y := model(torch.randn(8, 4))).register_hook(lambda gradient: kept.append(gradient.norm().item()))
         return y.square().mean()
     """,
+    "hook inside a compiled model, whose list the loop reads": """
+    norms = []
+    def note(gradient):
+        norms.append(gradient.norm().item())
+    class Noting(nn.Linear):
+        def forward(self, x):
+            (y := super().forward(x)).register_hook(note)
+            return y
+    model = torch.compile(Noting(4, 1), backend="eager")
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    def find_loss():
+        kept.append(sum(norms))
+        return model(torch.randn(8, 4)).square().mean()
+    """,
     "list as a hook": """
     def find_loss():
         (y := model(torch.randn(8, 4))).register_hook(kept.append)

@@ -28,6 +28,7 @@ SAVES: Final = "save"
 BATCH_SHAPES: Final = "batch shapes"
 OUTPUT_SHAPES: Final = "output shapes"
 VARIABLES: Final = "variables"
+BACKWARD_VARIABLES: Final = "variables of backward"
 IS_INCOMPLETE: Final = "incomplete"
 HAS_EVALUATED: Final = "evaluation"
 

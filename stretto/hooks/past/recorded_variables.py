@@ -1,8 +1,9 @@
-"""Records the numbers that a model or an optimizer changes, so that a loop reads the right ones while it replays."""
+"""Records the numbers that a model, a hook or an optimizer changes, so that a replay reads the right ones."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from torch import nn
@@ -10,7 +11,7 @@ from torch.optim import Optimizer
 
 from ..resuming.variable_watch import VariableWatch
 from .mode import Mode
-from .record import VARIABLES, Recorder
+from .record import BACKWARD_VARIABLES, VARIABLES, Recorder
 from .replay import Replay
 
 
@@ -34,6 +35,12 @@ class RecordedVariables:
         self._follow_changes(counts)
         return result
 
+    @contextmanager
+    def in_backward(self) -> Iterator[None]:
+        counts = self._count_items()
+        yield
+        self._follow_changes(counts, BACKWARD_VARIABLES)
+
     def before_step(self, optimizer: Optimizer, closures: Sequence[Any]) -> None:
         note_changes = self._watch.begin_step(optimizer, closures)
         self._step = None if note_changes is None else (note_changes, self._count_items())
@@ -48,9 +55,9 @@ class RecordedVariables:
     def _count_items(self) -> dict[str, Any]:
         return {} if self._mode.replays else self._watch.variables.count_items()
 
-    def _follow_changes(self, counts: dict[str, Any]) -> None:
+    def _follow_changes(self, counts: dict[str, Any], kind: str = VARIABLES) -> None:
         variables = self._watch.variables
         if self._mode.replays:
-            variables.repeat_changes(self._replay.take(VARIABLES) or {})
+            variables.repeat_changes(self._replay.take(kind) or {})
         else:
-            self._recorder.add(VARIABLES, variables.list_changes(counts) or None)
+            self._recorder.add(kind, variables.list_changes(counts) or None)

@@ -8,6 +8,7 @@ from typing import Any, Final
 from ..messages.leader import RecordPiece
 from ..script.history.verdict import OTHER_READS, TOO_LARGE, Verdict
 from .record import (
+    BACKWARD_VARIABLES,
     BATCH_SHAPES,
     BATCH_SIZES,
     HAS_EVALUATED,
@@ -22,7 +23,7 @@ from .record import (
 
 WITH_GRADIENT: Final = " with gradient"
 """Ends the kind of a training loss. A script may print that by its clock, and gets its value from ``backward()``."""
-_OPTIONAL: Final = (BATCH_SIZES, LOSSES, SAVES, BATCH_SHAPES, OUTPUT_SHAPES, VARIABLES)
+_OPTIONAL: Final = (BATCH_SIZES, LOSSES, SAVES, BATCH_SHAPES, OUTPUT_SHAPES, VARIABLES, BACKWARD_VARIABLES)
 
 
 class Replay:

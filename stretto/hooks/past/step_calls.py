@@ -115,12 +115,13 @@ class StepCalls:
             self._state.before_backward()
             loss = self._rank.backward.unscale(tensors)
             stand_ins = unmark((tensors, args, kwargs))
-            if self._mode.skips_steps:
-                loss = tensors
-                self._skip_backward(tensors, args, kwargs)
-            else:
-                self._free_gradients()
-                proceed(tensors, *args, **kwargs)
+            with self._variables.in_backward():
+                if self._mode.skips_steps:
+                    loss = tensors
+                    self._skip_backward(tensors, args, kwargs)
+                else:
+                    self._free_gradients()
+                    proceed(tensors, *args, **kwargs)
             mark(stand_ins)
             if self._mode.thread is not None:
                 self._reads.on_backward(loss)

@@ -113,4 +113,4 @@ class VariableWatch:
             self._passes += 1
             self.variables.find_backward_hooks(list(self._new_hooks.values()))
             self._new_hooks = {}
-        return self.variables.watch_outer(partial(proceed, *args, **kwargs), is_backward=True)
+        return self.variables.watch_outer(partial(proceed, *args, **kwargs))

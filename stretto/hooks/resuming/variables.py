@@ -135,8 +135,6 @@ class Variables:
         self._outer: dict[str, _Variable] = {}
         self._of_calls: dict[str, None] = {}
         self._candidates: dict[str, _Variable] = {}
-        self._of_hooks: dict[str, _Variable] = {}
-        """The candidates that hooks of the backward pass may change."""
         self._callbacks: dict[str, object] = {}
         self._surveyed: set[str] = set()
         self._has_changed_arguments = False
@@ -167,7 +165,6 @@ class Variables:
         """A closure may have the model of a finished training, which must be free to die."""
         self._outer = {}
         self._candidates = {}
-        self._of_hooks = {}
         self._callbacks = {}
 
     def watch_callbacks(self, callbacks: Sequence[object]) -> None:
@@ -216,14 +213,12 @@ class Variables:
         parameters = (x for module in modules for x in nn.Module.parameters(module, recurse=False))
         hooks = [hook for owner in (*modules, *parameters) for hook in list_backward_hooks(owner)]
         found = _list_outer([*hooks, *new])
-        self._of_hooks |= found
         self._candidates |= found
         self._outer |= {key: one for key, one in found.items() if key in self._outer}  # (a new closure has new cells)
 
-    def watch_outer(self, call: Callable[[], Any], *, is_backward: bool = False) -> Any:
+    def watch_outer(self, call: Callable[[], Any]) -> Any:
         """Return ``call()``, and note which outer variables it is the first to change. A hook may act only rarely."""
-        candidates = self._of_hooks if is_backward else self._candidates
-        if not (watched := [pair for pair in candidates.items() if pair[0] not in self._outer]):
+        if not (watched := [pair for pair in self._candidates.items() if pair[0] not in self._outer]):
             return call()
         with without_subclasses():
             before = [_glance(one.get()) for _, one in watched]
@@ -231,7 +226,7 @@ class Variables:
         with without_subclasses():
             changed = dict(pair for pair, old in zip(watched, before, strict=True) if old != _glance(pair[1].get()))
         self._outer |= changed
-        self._of_calls |= {} if is_backward else dict.fromkeys(changed)
+        self._of_calls |= dict.fromkeys(changed)
         return result
 
     def find_of_step(self, name: str, optimizer: object, functions: Sequence[Any]) -> list[str]:
