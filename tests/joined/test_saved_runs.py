@@ -100,10 +100,10 @@ def test_a_log_that_another_job_has_appended_to_keeps_that_line_and_gets_none_tw
     assert Path("logs-0/appended.log").read_text().split() == [*STEPS[:41], "other", *STEPS[41:]]
 
 
-@pytest.mark.parametrize(("failure", "folder"), [({"dies_at": 12}, "logs-1"), ({"fails_at": 25}, "logs-0")], ids=str)
+@pytest.mark.parametrize(("failure", "folder"), [({"dies_at": 12}, "logs-1"), ({"fails_at": 25}, "logs")], ids=str)
 def test_the_logs_and_the_events_of_a_restarted_script_have_each_step_once(join, failure, folder):
     pytest.importorskip("torch.utils.tensorboard")
-    arguments = {"folder": "logs-{}", "has_events": True}
+    arguments = {"folder": folder.replace("1", "{}"), "has_events": True}
     if join("logging", "--strategy=allreduce", "--restarts=1", **arguments, **failure).code:
         assert join("logging", "--strategy=allreduce", **arguments).code == 0
     assert_has_each_step_once(folder)

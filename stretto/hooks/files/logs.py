@@ -21,6 +21,16 @@ def is_named_like_log(name: object) -> bool:
     return isinstance(name, (str, os.PathLike)) and bool(_LOG_NAME.search(os.fsdecode(name)))
 
 
+def has_events(path: Path) -> bool:
+    """TensorBoard merges all files of a folder that have this in their names."""
+    return "tfevents." in path.name
+
+
+def name_as_stale(events: Path) -> Path:
+    """Return a path at which TensorBoard ignores this file."""
+    return events.with_name(f".stale-{events.name.replace('tfevents.', '')}")
+
+
 @dataclass
 class LogEnd:
     """Where the command has left a log.

@@ -135,6 +135,11 @@ class AdapterContext:
         return not controller.orders.may_save or (self.rank.leader.is_restarted and not controller.syncs.has_synced)
 
     @property
+    def is_repeating(self) -> bool:
+        """Whether the run has been at this place of the script. It may be in the last step of its replay."""
+        return self.lacks_weights or self.rank.own_state.is_catching_up()
+
+    @property
     def must_ignore_notice(self) -> bool:
         """Whether a signal may have asked for such a checkpoint."""
         return self.rank.leader.signals.has_notice and self.lacks_weights

@@ -15,6 +15,7 @@ from typing import Final
 
 from stretto.errors import DataError
 from stretto.hooks.files.config import SharingConfig
+from stretto.hooks.files.logs import has_events, name_as_stale
 from stretto.hooks.files.notes import Note, Notes, machine_of
 from stretto.hooks.files.undo_log import list_open_files, walk_files
 from stretto.hooks.files.versions import Versions, list_stores
@@ -111,9 +112,9 @@ class CopyFiles:
                     with suppress(OSError):
                         (os.rmdir if note.path.is_dir() else os.unlink)(note.path)
             own, stale = self._find_namesakes([note for note in notes if note.writers and os.path.lexists(note.path)])
-            for path in filter(_has_events, stale):
-                path.rename(path.with_name(f".stale-{path.name.replace('tfevents.', '')}"))
-        own, stale = ([path for path in paths if not _has_events(path)] for paths in (own, stale))
+            for path in filter(has_events, stale):
+                path.rename(name_as_stale(path))
+        own, stale = ([path for path in paths if not has_events(path)] for paths in (own, stale))
         if not stale:
             return ""
         line = f"the result is in {_list(own)}. Other copies of the script have left stale files in {_list(stale)}"
@@ -143,13 +144,8 @@ class CopyFiles:
             ) from e
 
 
-def _has_events(path: Path) -> bool:
-    """TensorBoard merges all files of a folder that have this in their names."""
-    return "tfevents." in path.name
-
-
 def _has_machine_in_name(note: Note) -> bool:
-    return machine_of(note.writers[0]) in re.findall(r"\d+", note.path.name) and not _has_events(note.path)
+    return machine_of(note.writers[0]) in re.findall(r"\d+", note.path.name) and not has_events(note.path)
 
 
 def _may_be_output(path: Path) -> bool:

@@ -53,7 +53,9 @@ class LightningAdapter:
     def patch(self, module: Any) -> None:
         if self._context.knows(_NAME, (module.Trainer, "_run"), (module, "call")):
             self._calls = module.call
-            self._loggers = Loggers(self._context.rank.leader, _package_of(module.call), self._context.controller)
+            context = self._context
+            package = _package_of(module.call)
+            self._loggers = Loggers(context.rank.leader, package, context.controller, lambda: context.is_repeating)
             replace(module.Trainer, "_run", self._run)
             if has(module.call, "_interrupt"):
                 replace(module.call, "_interrupt", self._interrupt)

@@ -22,7 +22,10 @@ class Loggers:
     ``package`` is the name under which the script has imported Lightning.
     """
 
-    def __init__(self, leader: Leader, package: str, controller: StepController) -> None:
+    def __init__(
+        self, leader: Leader, package: str, controller: StepController, is_repeating: Callable[[], bool]
+    ) -> None:
+        self._is_repeating = is_repeating
         self._controller = controller
         self._leader = leader
         self._rank_zero_only = sys.modules[f"{package}.utilities.rank_zero"].rank_zero_only
@@ -60,7 +63,7 @@ class Loggers:
         """A machine that trains alone gets the files of its save, and so may write anything until then."""
         controller = self._controller
         shares_steps = controller.division.is_in_lockstep and not controller.training.is_alone
-        return None if shares_steps and not controller.orders.may_save else original(*args, **kwargs)
+        return None if shares_steps and self._is_repeating() else original(*args, **kwargs)
 
     def _write_or_postpone(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if not self._leader.is_here:

@@ -99,8 +99,9 @@ class LightningState:
     def _list_unlogged(self) -> dict[str, tuple[Any, tuple[str, ...]]]:
         """Return what has the rows and the means that are not in a log yet, and what the next checkpoint follows."""
         writers = (one.experiment for one in self._trainer.loggers if is_one_of(one, {"CSVLogger"}))
-        found: dict[str, Any] = {f"log {number}": (one, _OF_WRITER) for number, one in enumerate(writers)}
-        if not self._is_alone():  # (each machine has means of its own)
+        names = _OF_WRITER if self._is_alone() else _OF_WRITER[:1]
+        found: dict[str, Any] = {f"log {number}": (one, names) for number, one in enumerate(writers)}
+        if not self._is_alone():  # (each machine has a header and means of its own)
             return found
         found |= {f"saver {number}": (one, _OF_SAVER) for number, one in enumerate(self.savers)}
         return found | {key: (one, _OF_RESULT) for key, one in self._trainer.fit_loop.epoch_loop._results.items()}
@@ -114,8 +115,8 @@ class LightningState:
     def load_state_dict(self, state: Any, logs: list[Any]) -> None:
         self._trainer._logger_connector._callback_metrics.update(_decode(state["metrics"], _FOLDER))
         unlogged = read_value(state["unlogged"], self.roots) if "unlogged" in state else {}
-        for key, (one, _) in self._list_unlogged().items() if unlogged else ():
-            vars(one).update(unlogged.get(key, {}))
+        for key, (one, names) in self._list_unlogged().items() if unlogged else ():
+            vars(one).update({name: x for name, x in unlogged.get(key, {}).items() if name in names})
         for callback in (one for one in self._stateful if one.state_key in state["callbacks"]):
             callback.load_state_dict(_decode(state["callbacks"][callback.state_key], _folder_of(callback)))
             if is_one_of(callback, {"Timer"}):  # (it would add the time of this start)

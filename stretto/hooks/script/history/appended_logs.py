@@ -5,6 +5,9 @@
 3. When it arrives, the log loses what earlier starts have appended after that place, as when all go back to a save.
    A log to which other jobs append is never cut. Instead, the script leaves out as many lines.
 
+Under ``--local``, all copies write events into one folder, and the leader's file is the result. So there, a replay
+writes all its events again, and then hides the files of earlier starts.
+
 A log that has come with a backup has no notes on this disk. So the history has the sizes of those inside ``--output``,
 and a replay goes by the time of their last change (``past/output.py``).
 """
@@ -26,7 +29,7 @@ from zlib import crc32
 
 from ...files.appended import AppendedPieces, Piece
 from ...files.config import CACHES, TRACKERS, UndoConfig
-from ...files.logs import LogEnd, is_named_like_log
+from ...files.logs import LogEnd, has_events, is_named_like_log, name_as_stale
 from ...intercept import points
 from ...intercept.patch import Function, replace_raw_write
 from ...shared.features import Feature
@@ -55,6 +58,8 @@ class AppendedLogs:
         self._started = config.started
         self._is_catching_up = is_catching_up
         self._machine = machine
+        self._is_local = config.sharing is not None
+        self._has_begun_again = False
         self._pid = os.getpid()
         self._position = self._step = 0
         self._names: set[str] = set()
@@ -93,13 +98,15 @@ class AppendedLogs:
 
     def _look_at(self, log: Path) -> None:
         """Each start writes its events into a new file, which continues the others in that folder."""
-        if log not in self._found:
-            earlier = [one for one in log.parent.glob("*tfevents*") if one != log] if _has_events(log) else [log]
+        if self._is_local and has_events(log):
+            self._found[log] = None
+        elif log not in self._found:
+            earlier = [one for one in log.parent.glob("*tfevents*") if one != log] if has_events(log) else [log]
             candidates = filter(None, map(self._find_earlier, earlier))
             self._found[log] = max(candidates, key=lambda one: one.status.st_mtime, default=None)
-            if _has_events(log):
+            if has_events(log):
                 self._found.setdefault(log.parent, self._found[log])
-        elif (found := self._found[log]) and not _has_events(log) and _measure(log) < found.status.st_size:
+        elif (found := self._found[log]) and not has_events(log) and _measure(log) < found.status.st_size:
             self._found[log] = None  # The script has begun it anew.
 
     def _find_earlier(self, log: Path) -> _Found | None:
@@ -124,10 +131,10 @@ class AppendedLogs:
         new = bytes(data)
         before = None
         with suppress(Exception):  # (Python may flush a file after it has cleared the modules)
-            if not _has_events(log) and self._is_repeated(log) and b"Traceback" not in new:
+            if not has_events(log) and self._is_repeated(log) and b"Traceback" not in new:
                 return len(data)
             new = self._repeated[log].add(new) if log in self._repeated else new
-            before = os.lseek(descriptor, 0, os.SEEK_SET)  # (an append moves it to the end)
+            before = os.lseek(descriptor, 0, os.SEEK_END)
         count = write(new)
         with suppress(Exception):
             end = os.lseek(descriptor, 0, os.SEEK_CUR)
@@ -170,6 +177,7 @@ class AppendedLogs:
 
     def drop_first_lines(self) -> None:
         """Call it at the first sync point of a script that has begun at step 0 again."""
+        self._has_begun_again = True
         for log, found in list(self._found.items()):
             if found is not None and log.is_file():
                 self._pieces.remove_last(log, lambda piece: piece.written_at > self._started and not piece.position)
@@ -185,7 +193,7 @@ class AppendedLogs:
                 found[name] = size, sample_digest(path, size)
         return found
 
-    def arrive(self, described: Mapping[str, Sequence[Any]], *, is_leader: bool) -> None:
+    def arrive(self, described: Mapping[str, Sequence[Any]], *, is_leader: bool, has_replayed: bool) -> None:
         """Call it after :meth:`pass_sync_point`, at the place of a history with this description."""
         if not self._is_needed:
             return
@@ -198,6 +206,16 @@ class AppendedLogs:
             later = self._pieces.remove_last(log, self._is_later)
             if lines := sum(piece.lines for piece in later if (piece.machine, piece.rank) == self._find_writer()):
                 self._repeated[log] = LogEnd(most_lines=lines)
+        if self._is_local and has_replayed and self._has_begun_again:
+            self._hide_earlier_events(of_all_copies=is_leader)
+
+    def _hide_earlier_events(self, *, of_all_copies: bool) -> None:
+        folders = {log.parent for log in self._found if has_events(log)}
+        for log in (log for log in self._pieces.list_logs() if has_events(log) and log.parent in folders):
+            for first in self._pieces.read(log)[:1]:
+                if first.written_at < self._started and (of_all_copies or first.machine == self._machine):
+                    with suppress(OSError):  # (another copy may be quicker)
+                        log.rename(name_as_stale(log))
 
     def _is_later(self, piece: Piece) -> bool:
         return piece.position >= self._position and piece.written_at < self._started
@@ -210,10 +228,6 @@ def _is_log(file: Any, name: str) -> bool:
         return "r" not in mode
     is_wanted = "a" in mode and (isinstance(file, io.TextIOBase) or is_named_like_log(name))
     return is_wanted and stat.S_ISREG(os.fstat(file.fileno()).st_mode)
-
-
-def _has_events(path: Path) -> bool:
-    return "tfevents" in path.name
 
 
 def _measure(path: Path) -> int:

@@ -119,7 +119,7 @@ class OwnState:
         self.awaits_past = False
         self.tensors = LoopTensors()
         self.past = Past()
-        self.logs = AppendedLogs(files, controller.training.machine, self._is_catching_up)
+        self.logs = AppendedLogs(files, controller.training.machine, self.is_catching_up)
         self._has_first_lines = is_restarted
         self.is_leader: Callable[[], bool] = lambda: False
         self.on_callbacks: Callable[[Sequence[object]], None] = lambda _: None
@@ -195,7 +195,7 @@ class OwnState:
         """A machine that trains alone has the journal of ``files/rewind.py`` instead."""
         return self._controller.division.is_in_lockstep and not self._controller.training.is_alone
 
-    def _is_catching_up(self) -> bool:
+    def is_catching_up(self) -> bool:
         is_behind = self._received is not None or not self._controller.orders.may_save
         return is_behind and self._shares_steps and not self._has_first_lines
 
@@ -312,7 +312,8 @@ class OwnState:
             self._shuffle.adopt(history.shuffle)
             self._adopt_tensors()
             if self._shares_steps:
-                self.logs.arrive(json.loads(history.appended or "{}").get("logs", {}), is_leader=self.is_leader())
+                logs = json.loads(history.appended or "{}").get("logs", {})
+                self.logs.arrive(logs, is_leader=self.is_leader(), has_replayed=self.framework is None)
         self.tensors.forget()
         self.past.arrive()
 
