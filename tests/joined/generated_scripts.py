@@ -26,7 +26,7 @@ class Training:
     """``failure`` hits the machine ``victim`` in its forward pass number ``failure_at``.
 
     If it ``is_linear``, the gradients do not depend on the weights, and SGD just adds them up.
-    From step ``waits_from`` on, the script is slow until a spare is admitted.
+    From step ``waits_from`` on, the script is slow until all spares are admitted.
     """
 
     loop: str = "trainer"
@@ -402,7 +402,7 @@ def make_optimizers(model):
 def make_schedule(optimizer):
     def find_factor(step):
         SEEN["rates"].append(optimizer.param_groups[0]["lr"])
-        if 0 < T.waits_from <= step and MACHINE == "0" and not Path("admitted").exists():
+        if 0 < T.waits_from <= step and MACHINE == "0" and len([*Path().glob("admitted-*")]) < T.machines - 1:
             time.sleep(0.5)
         return 1 / (1 + (1e-8 if T.is_linear else 0.05) * step)
 

@@ -259,6 +259,8 @@ def run(join, monkeypatch):
     def on_round(self, before, plan, *args, original=Notices.on_round):
         if plan.admitted:
             Path("admitted").touch()
+        for machine in plan.admitted:
+            Path(f"admitted-{machine}").touch()
         original(self, before, plan, *args)
 
     def run(loop, *options, **arguments):
