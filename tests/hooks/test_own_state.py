@@ -65,6 +65,7 @@ class Script:
             training=SimpleNamespace(is_alone=False, machine=0),
             division=DIVISIONS["batches"],
             counter=SimpleNamespace(global_step=0, is_step_complete=True),
+            syncs=SimpleNamespace(is_due=True),
         )
         schedules = ScheduleStates({self.optimizer: 0})
         schedules.add_optimizer(self.optimizer)

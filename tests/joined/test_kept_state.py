@@ -122,6 +122,34 @@ def test_a_callback_of_a_finished_training_updates_its_average_once_in_the_last_
     assert is_as_alone(training) and "begins again" not in training.said
 
 
+@pytest.mark.proof
+def test_an_attribute_that_the_script_changes_after_a_finished_fit_keeps_that_value(jobs):
+    source = """
+        import lightning
+        class Model(lightning.LightningModule):
+            def __init__(self):
+                super().__init__()
+                self.layer, self.factor = nn.Linear(4, 1), 1.0
+            def forward(self, x):
+                return self.factor * self.layer(x)
+            def training_step(self, batch):
+                return self(batch).square().mean()
+            def on_train_batch_end(self, *_):
+                self.factor += 0.1
+            def configure_optimizers(self):
+                return torch.optim.SGD(self.parameters(), 0.01)
+        torch.manual_seed(0)
+        trainer = lightning.Trainer(max_epochs=2, logger=False, enable_checkpointing=False, accelerator="cpu")
+        trainer.fit(teacher := Model(), torch.utils.data.DataLoader(torch.randn(40, 4), 4))
+        teacher.factor = 0.5
+        for _ in make_steps(nn.Linear(1, 1), 40, lambda: teacher(torch.randn(8, 4)).detach()):
+            pass
+    """
+    training = jobs(source=source, loop="lightning")
+    training.finish(Stop(0.6))
+    assert is_as_alone(training) and "begins again" not in training.said
+
+
 OPTIMIZED = """
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 1))
     optimizer = torch.optim.Adam(model.parameters(), 0.01)
