@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Generic, TypeVar
 
@@ -26,3 +27,7 @@ class FinishedRuns(Generic[Run]):
         self.all.append(run)
         with self._path.open("ab") as file:
             file.write(msgspec.json.encode(run) + b"\n")
+
+    def remove(self, runs: Sequence[Run]) -> None:
+        self.all = [run for run in self.all if run not in runs]
+        self._path.write_bytes(msgspec.json.Encoder().encode_lines(self.all))

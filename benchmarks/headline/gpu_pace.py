@@ -17,7 +17,7 @@ import time
 from collections.abc import Iterator, Sequence
 from functools import cache
 from statistics import median
-from tempfile import TemporaryDirectory, TemporaryFile
+from tempfile import TemporaryDirectory
 from typing import Final
 
 from msgspec import Struct
@@ -25,8 +25,8 @@ from msgspec import Struct
 from benchmarks import pages
 from benchmarks.finished_runs import FinishedRuns
 from benchmarks.headline import train_paced
+from benchmarks.headline.launching import run_joined, run_ranks
 from benchmarks.headline.settings import ALONE, DDP, GIGABIT, JOINED, LINKS, SLOW, find_exchange
-from benchmarks.rounds import hosts
 from stretto.errors import ScriptFailed
 from stretto.experiments.benchmarks.tables import Section, machine
 from stretto.lab import Laboratory
@@ -41,7 +41,6 @@ _FEWER_STEPS: Final = {ONE_HOST: 3, GIGABIT: 6, SLOW: 16}
 _JOINED_STEPS: Final = {"resnet18": 120, "resnet50": 80, "yolo": 80, "bert": 40, "gpt": 64, "lora": 40, "small": 500}
 """The run makes its choices before the steps that are timed."""
 _NETWORKS: Final = {ONE_HOST: "10gbit,200us", GIGABIT: "1gbit,2ms", SLOW: "100mbit,20ms"}
-_PATIENCE_SECONDS: Final = 600
 _LAUNCHERS: Final = {
     ALONE: (),
     JOINED: ("-m", "stretto", "join", "--local=2", "--", sys.executable),
@@ -136,31 +135,10 @@ def _run_here(system: str, script: Sequence[str]) -> str:
     return done.stdout + done.stderr
 
 
-def _run_joined(lab: Laboratory, system: str, script: Sequence[str]) -> str:
-    deadline = time.monotonic() + _PATIENCE_SECONDS
-
-    def watch() -> None:
-        if time.monotonic() > deadline:
-            raise ScriptFailed(f"stretto join has not ended in {_PATIENCE_SECONDS} s")
-
-    command = ["--", sys.executable, *script]
-    options = ["--strategy=allreduce(codec=scaled_int4)"] * (system == FIXED)
-    return hosts.join(lab, [[*options, *command], command], watch, pause=0.2)
-
-
-def _run_ranks(lab: Laboratory, script: Sequence[str]) -> str:
-    environ = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "tun0", "WORLD_SIZE": "2", "LOCAL_RANK": "0"}
-    environ |= {"MASTER_ADDR": lab.address(0), "MASTER_PORT": "29500"}
-    command = [sys.executable, *script, "float16"]
-    with TemporaryDirectory() as folder, TemporaryFile("a+") as log:
-        ranks = [
-            lab.start(rank, command, cwd=folder, env=environ | {"RANK": str(rank)}, stdout=log, stderr=log)
-            for rank in range(2)
-        ]
-        for process in ranks:
-            process.wait(_PATIENCE_SECONDS)
-        log.seek(0)
-        return log.read()
+def _run_on_hosts(lab: Laboratory, system: str, command: Sequence[str]) -> str:
+    if system == DDP:
+        return run_ranks(lab, 2, [*command, "float16"])
+    return run_joined(lab, 2, ["--strategy=allreduce(codec=scaled_int4)"] * (system == FIXED), command)
 
 
 @cache
@@ -191,7 +169,7 @@ def measure(trial: Trial) -> Pace:
     else:
         with Laboratory(2, **LINKS[trial.place]) as lab:
             begun = time.monotonic()
-            output = _run_ranks(lab, script) if trial.system == DDP else _run_joined(lab, trial.system, script)
+            output = _run_on_hosts(lab, trial.system, [sys.executable, *script])
     seconds = time.monotonic() - begun
     print(f"{trial}\n{output}", flush=True)
     if not (found := re.findall(r"([\d.]+) ms per step, ([\d.]+) idle, ([\d.]+) s", output)):

@@ -21,6 +21,12 @@ def slow_down_gigabit(factor: int) -> dict[str, str]:
     return LINKS[GIGABIT] | {"rate": f"{1000 // factor}mbit", "delay": f"{2 * factor}ms"}
 
 
+def find_choices(output: str) -> list[str]:
+    """Return the changes that a run has announced, and the speedup in its last line."""
+    change = r"from step [\d,]+ on, [^:.,]*(?:alone|turns|bits|local steps|local SGD)"
+    return re.findall(rf"{change}|was about [\d.]+ times", output)
+
+
 def find_exchange(output: str) -> str:
     reduced = r"(?<=all-reduced their )exact|\d bits in \d+"
     local = r"(?<=made )local steps(?: after step \d+)?|\d+ of the steps were local"

@@ -20,7 +20,6 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise, product
 from pathlib import Path
 from statistics import median
-from tempfile import TemporaryFile
 from typing import Final, NamedTuple
 
 from msgspec import Struct
@@ -29,8 +28,8 @@ from msgspec.structs import replace
 from benchmarks import pages
 from benchmarks.finished_runs import FinishedRuns
 from benchmarks.headline import loss_chart, train_real
-from benchmarks.headline.settings import ALONE, GIGABIT, JOINED, LINKS, SLOW, slow_down_gigabit
-from benchmarks.rounds import hosts
+from benchmarks.headline.launching import run_joined, run_ranks
+from benchmarks.headline.settings import ALONE, GIGABIT, JOINED, LINKS, SLOW, find_choices, slow_down_gigabit
 from stretto.errors import ScriptFailed
 from stretto.experiments.benchmarks.tables import Section, machine
 from stretto.lab import Laboratory
@@ -48,12 +47,8 @@ _EXCHANGE_STEPS: Final = {"wide_cnn": 3.4, "wide_gpt": 2.3, train_real.LORA: 0.2
 """The steps that exact gradients take at 1 Gbit/s for ResNet-18, GPT of 64 M, and LoRA of 1 B; see ``gpu_pace.py``."""
 _TEMPTING: Final = {"large_batch": 0.5, "high_momentum": 3.4}
 """The same for trainings that turns would end sooner, but harm. They only test that ``--fastest`` does no harm."""
-_CHOICES: Final = re.compile(
-    r"from step [\d,]+ on, [^:.,]*(?:alone|turns|bits|local steps|local SGD)|was about [\d.]+ times"
-)
 _SLOW_MOTION: Final = 3
 _TIMED_STEPS: Final = 10
-_PATIENCE_SECONDS: Final = 1800
 _ABOUT: Final = (
     "Each of two hosts has one core, which also runs its share of the emulator. The link is slowed until exact "
     "gradients take as many steps as those of a large relative on a GPU: "
@@ -126,7 +121,7 @@ class Runner:
         print(f"{trial}\n{output}", flush=True)
         if not (found := re.findall(f"{train_real.RESULT}(.*)", output)):
             raise ScriptFailed(f"{trial} has failed; its output is above")
-        said = _CHOICES.findall(output)
+        said = find_choices(output)
         self._finished.add(result := Result(trial, seconds, said=tuple(said), **json.loads(found[0])))
         return result
 
@@ -153,9 +148,9 @@ class Runner:
             begun = time.monotonic()
             if trial.system in HOOKS:
                 script += [f"--hook={trial.system}", *["--scaled"] * trial.is_scaled]
-                output = _run_ranks(lab, script + [f"--stop={_TIMED_STEPS}"] * bool(trial.link))
+                output = run_ranks(lab, 2, script + [f"--stop={_TIMED_STEPS}"] * bool(trial.link))
             else:
-                output = _run_joined(lab, trial.hosts, [FASTEST] * (trial.system == FASTEST), script)
+                output = run_joined(lab, trial.hosts, [FASTEST] * (trial.system == FASTEST), script)
             return time.monotonic() - begun, output
 
 
@@ -165,27 +160,6 @@ def _slow_down(trial: Trial, alone: Result) -> dict[str, str]:
     steps = (_EXCHANGE_STEPS | _TEMPTING)[trial.recipe] * (10 if trial.link == SLOW else 1)
     link = slow_down_gigabit(_SLOW_MOTION) if trial.hosts > 2 else LINKS[trial.link]
     return link | {"rate": f"{8e-3 * alone.gradient_bytes / (steps * alone.step_seconds):.0f}kbit"}
-
-
-def _run_joined(lab: Laboratory, count: int, options: Sequence[str], script: Sequence[str]) -> str:
-    deadline = time.monotonic() + _PATIENCE_SECONDS
-
-    def watch() -> None:
-        if time.monotonic() > deadline:
-            raise ScriptFailed(f"stretto join has not ended in {_PATIENCE_SECONDS} s")
-
-    return hosts.join(lab, [[*options, "--", *script], *[["--", *script]] * (count - 1)], watch, pause=0.2)
-
-
-def _run_ranks(lab: Laboratory, script: Sequence[str]) -> str:
-    environ = os.environ | {"GLOO_SOCKET_IFNAME": "tun0", "WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "1", "LOCAL_RANK": "0"}
-    environ |= {"MASTER_ADDR": lab.address(0), "MASTER_PORT": "29500"}
-    with TemporaryFile("a+") as log:
-        ranks = [lab.start(n, script, env=environ | {"RANK": str(n)}, stdout=log, stderr=log) for n in range(2)]
-        for process in ranks:
-            process.wait(_PATIENCE_SECONDS)
-        log.seek(0)
-        return log.read()
 
 
 def _find(results: Sequence[Result], trial: Trial) -> Result | None:

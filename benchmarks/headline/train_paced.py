@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.utils.data import DataLoader, Dataset
 
-_WIDTH: Final = 64
+WIDTH: Final = 64
 PLANNED_STEPS: Final = 2000
 _TIMED_MILLISECONDS: Final = 28_000
 _DISTINCT_SAMPLES: Final = 4096
@@ -62,8 +62,8 @@ class Model(nn.Module):
     def __init__(self, recipe: Recipe) -> None:
         super().__init__()
         self.recipe = recipe
-        columns = recipe.weights // recipe.tensors // _WIDTH
-        self.tensors = nn.ParameterList(torch.randn(_WIDTH, columns) / 8 for _ in range(recipe.tensors))
+        columns = recipe.weights // recipe.tensors // WIDTH
+        self.tensors = nn.ParameterList(torch.randn(WIDTH, columns) / 8 for _ in range(recipe.tensors))
 
     def forward(self, x: Tensor, labels: Tensor) -> dict[str, Tensor]:
         begun = time.perf_counter()
@@ -103,7 +103,7 @@ class Samples(Dataset[dict[str, Tensor]]):
 
     def __init__(self, recipe: Recipe) -> None:
         self._count = PLANNED_STEPS * recipe.accumulation * recipe.batch
-        self._samples = [{"x": x, "labels": x.argmax()} for x in torch.randn(_DISTINCT_SAMPLES, _WIDTH)]
+        self._samples = [{"x": x, "labels": x.argmax()} for x in torch.randn(_DISTINCT_SAMPLES, WIDTH)]
 
     def __len__(self) -> int:
         return self._count
@@ -196,7 +196,7 @@ def _run_trainer(model: Model, optimizer: LightOptimizer, stopwatch: Stopwatch, 
     trainer.train()
 
 
-def _keep_freed_memory() -> None:
+def keep_freed_memory() -> None:
     """A GPU's allocator does so too. Otherwise the cores would handle a page fault for each 1,024 gradients."""
     libc = ctypes.CDLL(None)
     libc.mallopt(_M_TRIM_THRESHOLD, 2**31 - 1)
@@ -204,7 +204,7 @@ def _keep_freed_memory() -> None:
 
 
 def train(recipe: Recipe, steps: int, *, sends_float16: bool) -> None:
-    _keep_freed_memory()
+    keep_freed_memory()
     torch.manual_seed(0)
     model = Model(recipe)
     stopwatch = Stopwatch(steps, recipe)

@@ -42,7 +42,7 @@ def download_encoder() -> None:
     transformers.AutoModel.from_pretrained(_ENCODER)
 
 
-def _compress(model: Any, hook: str) -> None:
+def compress(model: Any, hook: str) -> None:
     if hook == "float16":
         model.register_comm_hook(None, default_hooks.fp16_compress_hook)
     else:
@@ -79,7 +79,7 @@ def _run_loop(options: argparse.Namespace, ends: list[float]) -> tuple[nn.Module
     steps = round(options.length * training.epochs * len(loader))
     if _RANKS > 1:
         training.model = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=_BUCKET_MB.get(options.hook))
-        _compress(training.model, options.hook)
+        compress(training.model, options.hook)
 
     def read_epoch(epoch: int) -> DataLoader[Any]:
         if sampler is not None:
@@ -110,7 +110,7 @@ def _run_trainer(options: argparse.Namespace, ends: list[float]) -> tuple[nn.Mod
     class Timing(transformers.TrainerCallback):  # type: ignore[misc]
         def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
             if _RANKS > 1:
-                _compress(trainer.model_wrapped, options.hook)
+                compress(trainer.model_wrapped, options.hook)
 
         def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
             ends.append(time.perf_counter())

@@ -12,7 +12,6 @@ import os
 import re
 import subprocess
 import sys
-import time
 from collections.abc import Iterator, Sequence
 from statistics import median
 from typing import Final
@@ -22,8 +21,8 @@ from msgspec import Struct
 from benchmarks import pages
 from benchmarks.finished_runs import FinishedRuns
 from benchmarks.headline import train_paced
+from benchmarks.headline.launching import run_joined
 from benchmarks.headline.settings import GIGABIT, LINKS, SLOW, find_exchange, slow_down_gigabit
-from benchmarks.rounds import hosts
 from stretto.errors import ScriptFailed
 from stretto.experiments.benchmarks.tables import Section, machine
 from stretto.lab import Laboratory
@@ -33,7 +32,6 @@ _FACTOR: Final = 8
 _LINKS: Final = LINKS | {SLOW_MOTION: slow_down_gigabit(_FACTOR)}
 _CYCLES: Final = {GIGABIT: 96, SLOW_MOTION: 20, SLOW: 192}
 _STEPS_ALONE: Final = 8
-_PATIENCE_SECONDS: Final = 600
 _ABOUT: Final = (
     "The trainings of `gpu_pace`, with `--divide turns`. The second half of the steps is timed. All hosts and the "
     f"emulator share the cores of one machine. In slow motion, the steps and the link are both {_FACTOR} times as "
@@ -72,16 +70,9 @@ def _run(trial: Trial) -> str:
     command = ["env", slowdown, sys.executable, train_paced.__file__, trial.recipe, str(steps)]
     if trial.hosts == 1:
         return subprocess.check_output(command, env=os.environ | {"OMP_NUM_THREADS": "1"}, text=True)
-    deadline = time.monotonic() + _PATIENCE_SECONDS
-
-    def watch() -> None:
-        if time.monotonic() > deadline:
-            raise ScriptFailed(f"stretto join has not ended in {_PATIENCE_SECONDS} s")
-
     with Laboratory(trial.hosts, **_LINKS[trial.link]) as lab:
         strategy = ["--strategy=allreduce(codec=scaled_int4)"] * (trial.link == SLOW_MOTION)
-        arguments = [["--divide=turns", *strategy, "--", *command], *[["--", *command]] * (trial.hosts - 1)]
-        return hosts.join(lab, arguments, watch, pause=0.2)
+        return run_joined(lab, trial.hosts, ["--divide=turns", *strategy], command)
 
 
 def measure(trial: Trial) -> Pace:

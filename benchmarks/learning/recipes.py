@@ -83,15 +83,16 @@ class Training:
 # Data
 
 
+def read_fashion_mnist(folder: Path, name: str, header: int) -> Tensor:
+    content = gzip.decompress((folder / "fashion-mnist" / f"{name}-ubyte.gz").read_bytes())
+    return torch.frombuffer(bytearray(content[header:]), dtype=torch.uint8)
+
+
 @cache
 def _clothes(folder: Path, count: int, held_out: int = 4000) -> tuple[Split, Split]:
-    def read(name: str, header: int) -> Tensor:
-        content = gzip.decompress((folder / "fashion-mnist" / f"{name}-ubyte.gz").read_bytes())
-        return torch.frombuffer(bytearray(content[header:]), dtype=torch.uint8)
-
     def split(name: str, count: int) -> Split:
-        images = read(f"{name}-images-idx3", 16).view(-1, 1, 28, 28)[:count] / 255
-        return functional.avg_pool2d(images, 2), read(f"{name}-labels-idx1", 8)[:count].long()
+        images = read_fashion_mnist(folder, f"{name}-images-idx3", 16).view(-1, 1, 28, 28)[:count] / 255
+        return functional.avg_pool2d(images, 2), read_fashion_mnist(folder, f"{name}-labels-idx1", 8)[:count].long()
 
     return split("train", count), split("t10k", held_out)
 

@@ -18,7 +18,7 @@ from stretto.lab import Laboratory
 
 def join(lab: Laboratory, arguments: Sequence[Sequence[str]], watch: Callable[[], None], pause: float = 2.0) -> str:
     """Return the output of the first host. ``arguments``: for each host. ``pause``: between calls of ``watch``."""
-    with TemporaryDirectory() as folder:
+    with TemporaryDirectory() as folder, lab:
         log = Path(folder, "0.log")
 
         def start(host: int, *words: str) -> subprocess.Popen[Any]:
@@ -39,7 +39,6 @@ def join(lab: Laboratory, arguments: Sequence[Sequence[str]], watch: Callable[[]
             time.sleep(pause)
             watch()
         output = re.sub(r"stretto://\S+", "INVITATION", log.read_text())
-        lab.close()
     if first.returncode:
         raise ScriptFailed(f"stretto join has failed:\n{output}")
     return output
