@@ -124,7 +124,8 @@ class Runner:
         print(f"{trial}\n{output}", flush=True)
         if not (found := re.search(rf"{train_real.RESULT}([\d.]+) ms per step", output)):
             raise ScriptFailed(f"{trial} has failed; its output is above")
-        said = tuple(filter(None, (*find_choices(output), find_exchange(output))))
+        changes = [choice for choice in find_choices(output) if choice.startswith("from step")]
+        said = tuple(filter(None, (*changes, find_exchange(output))))
         milliseconds = float(found[1]) / row.slow_motion
         return Run(trial, milliseconds, seconds, lab.emulator_seconds, said, pages.command(), self._machine)
 
