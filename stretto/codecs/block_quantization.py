@@ -271,20 +271,27 @@ class BlockQuantizer(ByteCodec):
                 self.quantize(rows, noise.rows(start, rows), codes[code_range], scratch)
 
     def unpack(self, raw: Tensor, out: Tensor) -> None:
+        self._unpack_as(out.dtype, raw, out, adds=False)
+
+    def _unpack_as(self, dtype: torch.dtype, raw: Tensor, out: Tensor, *, adds: bool) -> None:
+        """Decode ``raw`` to values of ``dtype``, and write them into ``out`` or add them to it."""
         scales, largest = self._scales(raw, -(-out.numel() // self.block))
         codes = raw[4 * scales.numel() :].numpy()
-        max_value = min(torch.finfo(out.dtype).max, torch.finfo(torch.float32).max)
+        max_value = min(torch.finfo(dtype).max, torch.finfo(torch.float32).max)
         beyond = 2 * largest > max_value
         scaled = scales * self.unit
+        in_place = not adds and out.dtype == dtype == torch.float32
         for _, target, blocks, code_range, scratch in chunks_of(out, self.block, self.bits):
-            rows = target if out.dtype == torch.float32 else scratch.rows
+            rows = target if in_place else scratch.rows
             self.dequantize(codes[code_range], rows, scratch)
             if beyond:  # clamp what rounding up moved out of the dtype's range
                 rows.mul_(self.unit).mul_(scales[blocks]).clamp_(-max_value, max_value)
             else:
                 rows.mul_(scaled[blocks])
-            if rows is not target:
-                target.copy_(rows)
+            if adds:
+                target.add_(rows.to(dtype))
+            elif not in_place:
+                target.copy_(rows if dtype == out.dtype else rows.to(dtype))
 
     def _scales(self, raw: Tensor, blocks: int) -> tuple[Tensor, float]:
         """Return the scale of each block, and the largest one, ignoring NaN."""
@@ -307,8 +314,12 @@ class BlockQuantizer(ByteCodec):
 
 
 def set_max_scales(rows: Tensor, scratch: Scratch) -> None:
-    """Set the scale of each row to its largest magnitude."""
-    torch.amax(torch.abs(rows, out=scratch.rows), 1, keepdim=True, out=scratch.scales)
+    """Set the scale of each row to its largest magnitude.
+
+    Magnitudes have the order of their bits, with NaN above infinity, and integers are faster to compare.
+    """
+    magnitudes = torch.abs(rows, out=scratch.rows).view(torch.int32)
+    torch.amax(magnitudes, 1, keepdim=True, out=scratch.scales.view(torch.int32))
 
 
 def set_mean_scales(rows: Tensor, scratch: Scratch) -> None:

@@ -14,7 +14,6 @@ Codes are unpacked into the *highest* bits of a signed byte, where a two's compl
 from __future__ import annotations
 
 from abc import abstractmethod
-from ctypes import CDLL
 from dataclasses import dataclass, field
 from typing import ClassVar, Final
 
@@ -23,7 +22,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from stretto.codecs.base import expect_one_tensor
+from stretto.codecs.base import ByteCodec, expect_one_tensor
 from stretto.codecs.block_quantization import (
     CHUNK,
     MIN_SCALE,
@@ -37,7 +36,6 @@ from stretto.codecs.block_quantization import (
     stochastic,
 )
 from stretto.core import CodecState, Payload, TensorInfo
-from stretto.core.kernels import library_for
 from stretto.core.registry import register
 
 
@@ -96,49 +94,23 @@ class IntegerQuantizer(BlockQuantizer):
             np.bitwise_or(high_bits, np.uint8(self.center), out=high_bits)
         rows.copy_(torch.from_numpy(high_bits.view(np.int8)).view(rows.shape))
 
-    # The same with loops in C (stretto/core/kernels.c), where they can be used
-
     def pack(self, x: Tensor, out: Tensor, seed: int) -> bool:
-        if not (x.is_cpu or x.is_meta):
-            return self._pack_on_device(x, out)
-        library = None if self.random or not self.has_max_scales else self._library_for(x)
-        if library is not None and out.is_contiguous() and out.nbytes == self.nbytes(x.numel()):
-            scales, codes = out.data_ptr(), out.data_ptr() + 4 * -(-x.numel() // self.block)
-            layout = x.numel(), CHUNK, self.block, self.bits
-            if library.quantize(x.data_ptr(), scales, codes, *layout, self.levels, self.offset + 0.5):
-                return True
-        return super().pack(x, out, seed)
+        return super().pack(x, out, seed) if x.is_cpu or x.is_meta else self._pack_on_device(x, out)
 
     def unpack(self, raw: Tensor, out: Tensor) -> None:
-        if not (out.is_cpu or out.is_meta):
-            self._unpack_on_device(raw, out)
-        elif not self._unpack_in_c(raw, out, adds=False):
+        if out.is_cpu or out.is_meta:
             super().unpack(raw, out)
+        else:
+            self._unpack_on_device(raw, out)
 
     def decode_into(self, payload: Payload, like: TensorInfo, state: CodecState, out: Tensor, *, adds: bool) -> None:
-        """Write what :meth:`decode` returns into ``out`` (1-d), or add it to that."""
-        rounds = adds and like.dtype == torch.bfloat16 and not self.allows_nonfinite
-        if (rounds or like.dtype == out.dtype) and self._library_for(out) is not None:
+        """Write what :meth:`decode` returns into ``out`` (1-d), or add it to that, on a CPU without a full copy."""
+        has_own_decoding = type(self).decode is not ByteCodec.decode or type(self).unpack is not IntegerQuantizer.unpack
+        if out.is_cpu and like.numel and not has_own_decoding:
             raw = expect_one_tensor(payload, self.size(like), self)
-            if self._unpack_in_c(raw, out, adds=adds, rounds=rounds):
-                return
-        (out.add_ if adds else out.copy_)(self.decode(payload, like, state)[0].view(-1))
-
-    def _library_for(self, x: Tensor) -> CDLL | None:
-        """Subclasses in other modules may compute other codes, so the loops in C are not used for them."""
-        return library_for(x) if type(self).__module__ == __name__ else None
-
-    def _unpack_in_c(self, raw: Tensor, out: Tensor, *, adds: bool, rounds: bool = False) -> bool:
-        """Return False, and leave ``out`` as it is, if the loop in C cannot decode this. ``rounds``: to bfloat16."""
-        library, n = self._library_for(out), out.numel()
-        if library is None or not (n and raw.is_cpu and raw.is_contiguous() and raw.nbytes == self.nbytes(n)):
-            return False
-        scales, largest = self._scales(raw, -(-n // self.block))
-        if 2 * largest > torch.finfo(torch.bfloat16 if rounds else torch.float32).max:
-            return False
-        codes, layout = raw.data_ptr() + scales.nbytes, (n, CHUNK, self.block, self.bits)
-        library.dequantize(codes, scales.mul_(self.unit).data_ptr(), out.data_ptr(), *layout, self.center, adds, rounds)
-        return True
+            self._unpack_as(like.dtype, raw, out.view(like.numel), adds=adds)
+        else:
+            (out.add_ if adds else out.copy_)(self.decode(payload, like, state)[0].view(-1))
 
     # The same on a GPU, with a few operators for the whole tensor. Payloads are in CPU memory.
 

@@ -21,7 +21,7 @@ from stretto.codecs.base import (
     view_bytes_as,
 )
 from stretto.core import CodecState, Payload, TensorInfo, native
-from stretto.core.kernels import is_finite
+from stretto.core.arithmetic import is_finite
 from stretto.core.registry import register
 from stretto.errors import DamagedPayload, UsageError
 from stretto.hooks.shared.rounding import TileCodec

@@ -49,7 +49,7 @@ from stretto.collectives.topologies.auto import Auto, Native
 from stretto.collectives.topologies.butterfly import Butterfly
 from stretto.collectives.topologies.hierarchical import Hierarchical
 from stretto.core import Codec, CodecSlot, CodecState, Link, Message, Network, Strategy, TensorInfo, Topology
-from stretto.core.kernels import is_finite
+from stretto.core.arithmetic import is_finite
 from stretto.core.link import AddsArrivals, HasAllReduce, HostMemory
 from stretto.errors import UsageError
 

@@ -8,6 +8,7 @@ import os
 from contextlib import suppress
 from typing import Final
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -58,6 +59,15 @@ def discard_pages(x: Tensor) -> None:
         pages = ctypes.c_void_p(start), ctypes.c_size_t(length)
         if libc().madvise(*pages, mmap.MADV_REMOVE):  # (that is only for shared memory)
             libc().madvise(*pages, mmap.MADV_DONTNEED)
+
+
+def short_lived_like(x: Tensor) -> Tensor:
+    """Return uninitialized CPU memory like ``x``, for a large tensor that the next exchange replaces by another.
+
+    NumPy allocates it, with fewer page faults than PyTorch. It asks for huge pages, and glibc can reuse a freed block
+    of the same size, which PyTorch's alignment prevents.
+    """
+    return torch.from_numpy(np.empty(x.nbytes, np.uint8)).view(x.dtype).view(x.shape)
 
 
 def long_lived_like(x: Tensor) -> Tensor:

@@ -13,7 +13,7 @@ from typing import Any, Final, Self
 import torch
 from torch import Tensor
 
-from stretto.core.kernels import is_finite, total
+from stretto.core.arithmetic import is_finite, split_like, total
 from stretto.core.torch_internals import flatten, tree_map
 from stretto.hooks.shared.devices import accelerator_in_use as accelerator_in_use
 from stretto.hooks.shared.devices import check_not_captured as check_not_captured
@@ -52,7 +52,7 @@ def each_to_cpu(tensors: Sequence[Tensor]) -> list[Tensor]:
     for _, indices in groups:
         group = [tensors[i].detach() for i in indices]
         flat = flatten(group).to(CPU, non_blocking=True)  # (PyTorch pins the result of such a copy)
-        for i, piece in zip(indices, _split_like(flat, group), strict=True):
+        for i, piece in zip(indices, split_like(flat, group), strict=True):
             found[i] = piece
     for device in {device for device, _ in groups}:
         torch.accelerator.current_stream(device).synchronize()
@@ -64,7 +64,7 @@ def to_devices(values: Sequence[Tensor], likes: Sequence[Tensor]) -> list[Tensor
     found = list(values)
     for device, indices in _groups(likes):
         group = [values[i] for i in indices]
-        for i, piece in zip(indices, _split_like(upload(group, device), group), strict=True):
+        for i, piece in zip(indices, split_like(upload(group, device), group), strict=True):
             found[i] = piece
     return [on_device_of(x, like) for x, like in zip(found, likes, strict=True)]
 
@@ -77,7 +77,7 @@ def copy_each(targets: Sequence[Tensor], values: Sequence[Tensor]) -> None:
     for device, indices in _groups(targets):
         group = [values[i] for i in indices]
         flat = upload(group, device) if len(group) > 1 else _stage(group, device)
-        for i, piece in zip(indices, _split_like(flat, group), strict=True):
+        for i, piece in zip(indices, split_like(flat, group), strict=True):
             targets[i].copy_(piece, non_blocking=_pins(device))
 
 
@@ -161,7 +161,3 @@ def _groups(tensors: Sequence[Tensor]) -> Iterator[tuple[torch.device, list[int]
             groups[x.device, x.dtype] = indices, nbytes + x.nbytes
     for (device, _), (indices, _) in groups.items():
         yield device, indices
-
-
-def _split_like(flat: Tensor, likes: Sequence[Tensor]) -> list[Tensor]:
-    return [piece.view(x.shape) for piece, x in zip(flat.split([x.numel() for x in likes]), likes, strict=True)]

@@ -9,7 +9,8 @@ from typing import ClassVar, Final
 import torch
 from torch import Tensor
 
-from stretto.core import CodecState, kernels
+from stretto.core import CodecState
+from stretto.core.arithmetic import add_momentum, dot_products
 from stretto.core.registry import register
 
 _MOMENTUM: Final = 0.9
@@ -72,7 +73,7 @@ class Adaptive:
         moved = (old * (_MOMENTUM * trust)).add_(new)  # (the sample of the new velocity)
         scale = min(_MAX_SCALE, math.sqrt(max(1.0, agents / 2)))
         gain = scale * need * min(_GAIN * trust, compare(new, moved)[1])
-        step, velocity = kernels.add_momentum(mean, state["velocity"], _MOMENTUM * trust, gain)
+        step, velocity = add_momentum(mean, state["velocity"], _MOMENTUM * trust, gain)
         return step, {"exchanges": exchanges, "agreement": agreement, "velocity": velocity}
 
     def momentum_of(self, state: CodecState) -> Tensor | None:
@@ -89,7 +90,7 @@ def cosine_between(mean: Tensor, velocity: Tensor) -> float:
 
 def compare(mean: Tensor, velocity: Tensor) -> tuple[float, float]:
     """Estimate that cosine, and the length of ``mean`` divided by that of ``velocity``; 0 if either is zero."""
-    new, mixed, old = kernels.dot_products(_sample(mean), _sample(velocity))
+    new, mixed, old = dot_products(_sample(mean), _sample(velocity))
     return _ratio(mixed, math.sqrt(new * old)), math.sqrt(_ratio(new, old))
 
 
@@ -103,7 +104,7 @@ def _sample(x: Tensor) -> Tensor:
     if x.is_meta or not x.numel():
         return torch.zeros(1, device="cpu")
     stride = -(-x.numel() // _SAMPLE) | 1  # (odd, so that it meets all columns of usual matrices)
-    return (x.detach().contiguous() if stride == 1 else kernels.every_nth(x.detach(), stride)).cpu()
+    return (x if stride == 1 else x[::stride]).detach().contiguous().cpu()
 
 
 def _ratio(x: float, y: float) -> float:

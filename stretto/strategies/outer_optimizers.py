@@ -134,7 +134,7 @@ class DelayedNesterov:
 
 
 def rates_of(outer: OuterOptimizer) -> tuple[float, float] | None:
-    """Return learning rate and momentum if :func:`stretto.core.kernels.outer_step` can make the step of ``outer``.
+    """Return learning rate and momentum if :func:`stretto.core.arithmetic.outer_step` can make the step of ``outer``.
 
     Then its state is the velocity. Subclasses may make other steps.
     """

@@ -22,7 +22,7 @@ from stretto.checkpoint.state_dict import (
     unsaved_buffers,
 )
 from stretto.core import Network
-from stretto.core.kernels import is_finite
+from stretto.core.arithmetic import is_finite
 from stretto.errors import DataError, UsageError
 from stretto.training.base_weights import BaseWeights
 from stretto.training.blocking import run_blocking

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+import torch
 from torch import Tensor
 
-from stretto.core.kernels import add_scaled
 from stretto.transport import framing
 from stretto.transport.event_loop import Future
 
@@ -67,8 +67,13 @@ class PendingSum(PendingReceive):
         """Add the next part of the tensor, which is in :attr:`memory`."""
         x, out = next(self._rest)
         whole = count == len(self.memory)
-        add_scaled(x, self._part if whole else self._part[: x.numel()], self._scale, out)
+        self._add(x, self._part if whole else self._part[: x.numel()], out)
 
     def write(self, received: Tensor) -> None:
         assert self.into is not None
-        add_scaled(self._x, received, self._scale, self.into)
+        self._add(self._x, received, self.into)
+
+    def _add(self, x: Tensor, received: Tensor, out: Tensor) -> None:
+        torch.add(x, received, out=out)
+        if self._scale != 1.0:
+            out.mul_(self._scale)

@@ -32,14 +32,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from stretto.core.kernels import sum_to_all
 from stretto.core.linux import libc, memory_file
 from stretto.errors import PeerLost, UsageError
 
 SMALL_BYTES = 64 << 10
 """Tensors up to this size are copied to slots."""
-CHUNK_BYTES = 4 << 20
-"""Bytes of a large tensor that are summed before it is checked again whether the exchange was stopped."""
+CHUNK_BYTES = 512 << 10
+"""Bytes of a large tensor that are summed at once. They stay in the cache until they are copied to all results."""
 _CACHE_LINE = 64
 _SLOTS = 8
 _MAX_UNREAD = _SLOTS // 2
@@ -377,16 +376,7 @@ class SharedMemoryAllReduce:
 
     def _sum(self, number: int, out: Tensor, scale: float) -> None:
         slots = self._slots[:, number % _SLOTS, : out.numel() * out.element_size()]
-        parts = [s.view(out.dtype) for s in slots.unbind()]
-        if out.dtype == torch.float16:  # (scaled first, because the sum may overflow)
-            parts, scale = [part * scale for part in parts], 1.0
-        if self.size == 1:
-            torch.mul(parts[0], scale, out=out)
-            return
-        torch.add(parts[0], parts[1], out=out)
-        for part in parts[2:]:
-            out.add_(part)
-        out.mul_(scale)
+        _scaled_sum([s.view(out.dtype) for s in slots.unbind()], scale, out)
 
     def _locate(self, x: Tensor) -> tuple[int, int]:
         """Return the index of the registered memory that holds ``x``, and the offset in it; (-1, 0) if none does."""
@@ -436,7 +426,7 @@ class SharedMemoryAllReduce:
             if self._stopped.is_set():
                 raise PeerLost(f"the membership of agent {self.rank} has changed")
             b = min(a + piece, last)
-            sum_to_all([x[a:b] for x in inputs], factor, [y[a:b] for y in results])
+            _sum_to_all([x[a:b] for x in inputs], factor, [y[a:b] for y in results])
 
     def _memories_of_all(self, index: int) -> list[SharedMemory]:
         """Return this piece of memory of all agents. All could map them before, so an agent whose memory is gone has
@@ -450,6 +440,28 @@ class SharedMemoryAllReduce:
             except UsageError as e:
                 raise PeerLost(f"an agent on this machine has ended ({e})") from e
         return self._opened[index]
+
+
+def _scaled_sum(parts: Sequence[Tensor], scale: float, out: Tensor) -> None:
+    """Write the sum of ``parts``, in their order, times ``scale`` into ``out``."""
+    if out.dtype == torch.float16:  # (scaled first, because the sum may overflow)
+        parts = [part * scale for part in parts]
+        scale = 1.0
+    if len(parts) == 1:
+        torch.mul(parts[0], scale, out=out)
+        return
+    torch.add(parts[0], parts[1], out=out)
+    for part in parts[2:]:
+        out.add_(part)
+    out.mul_(scale)
+
+
+def _sum_to_all(parts: Sequence[Tensor], scale: float, outputs: Sequence[Tensor]) -> None:
+    """Write that sum into each output. NumPy copies it with ``memmove()``, which is faster than ``copy_()``."""
+    _scaled_sum(parts, scale, outputs[0])
+    first, *others = (out.view(torch.uint8).numpy() for out in outputs)
+    for other in others:
+        np.copyto(other, first)
 
 
 def _check_registered(place: tuple[int, int]) -> tuple[int, int]:

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 import stretto
 from stretto.agent.agent import Agent
-from stretto.core.kernels import is_finite
+from stretto.core.arithmetic import is_finite
 from stretto.errors import Diverged, UsageError
 
 BAD = 5

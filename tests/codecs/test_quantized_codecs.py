@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from typing import Any
 
 import numpy as np
 import pytest
@@ -101,6 +102,33 @@ def test_other_dtypes_are_converted_to_float32(codec: Codec, dtype: torch.dtype)
     x = normal(CHUNK + 1000).to(dtype)
     assert torch.equal(sent(codec, x), sent(codec, x.float()))
     assert torch.equal(through(codec, x), through(codec, x.float()).to(dtype))
+
+
+@pytest.mark.parametrize("codec", [Int8(), Int4(), Int2()], ids=str)
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64], ids=str)
+@pytest.mark.parametrize("numel", [0, 7, CHUNK + 1003])
+def test_decoding_into_a_tensor_writes_or_adds_the_decoded_values(codec: Int8, dtype: torch.dtype, numel: int) -> None:
+    x = normal(numel).to(dtype)
+    like = TensorInfo.of(x)
+    payload, state = codec.encode(x, like, None)
+    decoded = codec.decode(payload, like, state)[0]
+    out = normal(numel, seed=1)
+    expected = out.clone().add_(decoded)
+    codec.decode_into(payload, like, state, out, adds=True)
+    assert torch.equal(out, expected)
+    codec.decode_into(payload, like, state, out, adds=False)
+    assert torch.equal(out, decoded.float())
+
+
+def test_a_subclass_decodes_into_a_tensor_in_its_own_way() -> None:
+    class Zeros(Int8):
+        def decode(self, payload: Any, like: TensorInfo, state: Any) -> tuple[Tensor, Any]:
+            return torch.zeros(like.shape), state
+
+    x = torch.ones(300)
+    payload, state = Zeros().encode(x, TensorInfo.of(x), None)
+    Zeros().decode_into(payload, TensorInfo.of(x), state, x, adds=False)
+    assert not x.any()
 
 
 @pytest.mark.parametrize("codec", [*BLOCKED, *RANDOM, Bf16(), Fp16()], ids=str)

@@ -15,7 +15,6 @@ import torch.distributed as dist
 from torch import nn
 
 from stretto.agent import Agent
-from stretto.core import native
 from stretto.errors import StrettoError
 from stretto.experiments.benchmarks import large_models
 from stretto.experiments.benchmarks.contenders import Gloo
@@ -39,8 +38,7 @@ def run(command: str, log: Callable[[str], None]) -> Section:
     log(", ".join(f"{row.contender} {row.ms.median:.0f} ms" for row in found))
     about = (
         "Milliseconds of one exchange over tcp: pseudo-gradient, all-reduce, outer step, and the copy into the model. "
-        "The version by hand has one asynchronous all-reduce for each parameter, and fused SGD. Stretto's inner loops "
-        f"in C were {'not ' if native.why_unused() else ''}in use."
+        "The version by hand has one asynchronous all-reduce for each parameter, and fused SGD."
     )
     return compared("Exchange of DiLoCo", command, about, found, (BY_HAND,))
 

@@ -28,8 +28,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from stretto.core import ParameterInfo
+from stretto.core.arithmetic import is_finite, total
 from stretto.core.devices import CPU, each_to_cpu
-from stretto.core.kernels import is_finite, total
 from stretto.core.logging import logger
 from stretto.core.torch_internals import flatten, uncoalesced_values
 from stretto.errors import Diverged, UsageError

@@ -12,6 +12,7 @@ from typing import Any
 
 from torch import Tensor
 
+from stretto.core.arithmetic import split_like
 from stretto.hooks.shared.dtypes import HALF_PRECISION
 
 
@@ -22,8 +23,7 @@ def widened(x: Any) -> Any:
 
 def join(rounded: Sequence[Tensor], remainder: Tensor) -> list[Tensor]:
     """Add the rounded weights to their remainder (1-d) in place. Return views of it in the shapes of the weights."""
-    pieces = remainder.split([x.numel() for x in rounded])
-    return [piece.view(x.shape).add_(x) for piece, x in zip(pieces, rounded, strict=True)]
+    return [piece.add_(x) for piece, x in zip(split_like(remainder, rounded), rounded, strict=True)]
 
 
 def split(exact: Sequence[Tensor], rounded: Sequence[Tensor]) -> None:

@@ -34,7 +34,7 @@ from torch import Tensor, nn
 
 from stretto.collectives import AllReduce
 from stretto.collectives.allreduce import keeps_mean_encoded
-from stretto.core import Codec, Strategy, TensorInfo, WeightUpdate, kernels
+from stretto.core import Codec, Strategy, TensorInfo, WeightUpdate, arithmetic
 from stretto.core.allocator import long_lived_like
 from stretto.core.devices import CPU, WorkingCopies, all_finite, copy_each, each_to_cpu, pinned, to_devices, upload
 from stretto.core.round import RoundResult
@@ -165,7 +165,7 @@ class PseudoGradients:
         """
         if not indices:
             on_devices = [p for p in self.parameters if not p.is_cpu]
-            return all(kernels.is_finite(p) for p in self.parameters if p.is_cpu) and all_finite(on_devices)
+            return all(arithmetic.is_finite(p) for p in self.parameters if p.is_cpu) and all_finite(on_devices)
         finite = self._nonfinite_buckets.isdisjoint(indices)
         if not finite:
             for index in indices:
@@ -216,12 +216,12 @@ class PseudoGradients:
         weights = piece.select(self.buckets[piece.bucket].parameters)
         shared = piece.select(self._shared_weights[piece.bucket])
         if device == CPU:
-            finite = kernels.subtract(memory.local_elements, shared, each_to_cpu(weights))
+            finite = arithmetic.subtract(memory.local_elements, shared, each_to_cpu(weights))
             memory.prepare_to_send(self.share)
             return finite
         elements = torch.empty_like(memory.local_elements, device=device)
         starts = [x.to(device, non_blocking=True) for x in shared]
-        finite = kernels.subtract(elements, starts, [x.to(device) for x in weights])
+        finite = arithmetic.subtract(elements, starts, [x.to(device) for x in weights])
         memory.prepare_to_send(self.share, elements=elements)
         return finite and self.on_device.encode(elements, memory.local_elements)
 
@@ -450,7 +450,7 @@ class PseudoGradients:
     def _subtract(self, index: int, out: Tensor, weights: Sequence[Tensor]) -> None:
         """Write the pseudo-gradient of a bucket with these weights into ``out``, and note whether it is finite."""
         self._nonfinite_buckets.discard(index)
-        if not kernels.subtract(out, self._start_weights.get(index, self._shared_weights[index]), weights):
+        if not arithmetic.subtract(out, self._start_weights.get(index, self._shared_weights[index]), weights):
             self._nonfinite_buckets.add(index)
 
     def _find_changed(self, index: int, weights: Sequence[Tensor]) -> list[bool]:
@@ -506,7 +506,7 @@ class PseudoGradients:
         with WorkingCopies(mean.elements) as working:
             change, like = widened(mean.elements), piece.select(self._shared_weights[index])
             _zero_unchanged(change, like, mean.flags)  # (a codec may have sent a residual)
-            if outer_step and self._rates is None and (finite := kernels.is_finite(change)):
+            if outer_step and self._rates is None and (finite := arithmetic.is_finite(change)):
                 pruned = _find_pruned(change, like) if self._has_idle_agents else None
                 change = self._update_outer_optimizer(piece, change, self._count_agents(mean), working)
                 _zero_unchanged(change, like, mean.flags)
@@ -515,7 +515,9 @@ class PseudoGradients:
             exact = shared = list(map(working.of, like))
             if index in self._remainders:
                 exact = half_precision.join(shared, working.of(self._remainders[index][span]))
-            if not (finite and kernels.outer_step(change, exact, copies, lr=lr, momentum=momentum, velocity=velocity)):
+            if finite:
+                finite = arithmetic.outer_step(change, exact, copies, lr=lr, momentum=momentum, velocity=velocity)
+            if not finite:
                 raise diverged_error(step)
             if exact is not shared:
                 half_precision.split(exact, shared)
