@@ -40,6 +40,7 @@ TESTS_OF_PYTORCH = (
     "tests/parallel/test_loss_scaling.py",
     "tests/parallel/test_parallel.py::test_a_layout_trains_as_one_process_does",
     "tests/rl/test_actors.py",
+    "tests/transport/test_encryption.py",
     "tests/transport/test_handshake.py",
 )
 """Slower tests of what depends most on the versions of PyTorch, Python and cryptography."""

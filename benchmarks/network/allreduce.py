@@ -2,7 +2,7 @@
 
     python -m benchmarks.network.allreduce [--only NAME]          needs root
 
-Each host runs the communicator of a real agent, and the connections use TLS as between machines. Large tensors are
+Each host runs the communicator of a real agent, and its connections are encrypted as usual. Large tensors are
 compared with the bound that follows from the rate of a plain TCP stream in the same run, small ones with the number of
 one-way delays that a topology needs. An all-reduce of B bytes among n agents at the rate R takes at least
 2(n-1)/n · B/R.
@@ -228,7 +228,7 @@ def main() -> None:
         print(f"{case.name}: " + ", ".join(f"{one} {s:.4f} s" for one, s in medians.items()), flush=True)
     about = (
         f"All-reduce between {AGENTS} emulated hosts (`stretto lab`), which share the cores of this machine with the "
-        "emulated network. Each host runs the communicator of a real agent, with TLS as between machines."
+        "emulated network. Each host runs the communicator of a real agent, encrypted as between machines."
     )
     pages.write(options.folder, "laboratory", "All-reduce between four hosts", about, sections(found), where)
 

@@ -120,7 +120,7 @@ def main() -> None:
     stream, streams = (8e-6 * rows[0][name]["rate"] for name in ("plain_stream", "plain_ring"))
     about = (
         f"Four emulated hosts with 1 gbit and 0.2 ms, and a model of {nbytes >> 20} MB. The agents hold the values, "
-        "without dedicated servers (`servers=0`). Each host runs a real communicator with TLS. Seconds: until "
+        "without dedicated servers (`servers=0`). Each host runs a real communicator with encryption. Seconds: until "
         f"the calls of all agents are done. One plain stream reaches {stream:.0f} Mbit/s in the same run, and "
         f"{streams:.0f} Mbit/s if every host sends to the next one at the same time. Bytes are those of the host with "
         "the most."

@@ -1,21 +1,20 @@
-"""The byte stream to one peer (TCP, TLS or Unix socket): a queue of frames to send, and a reader of incoming frames.
+"""The byte stream to one peer (TCP or Unix socket): a queue of frames to send, and a reader of incoming frames.
 
 Headers and tensors are written from the queue without a copy. All frames that one run of the event loop queues for a
-peer are written with one ``sendmsg`` call, and the body of a frame is read directly into the tensor of the receive that
-waits for it.
+peer are written with one system call, and the body of a frame is read directly into the tensor of the receive that
+waits for it. Between machines, the same holds for encrypting and decrypting (:mod:`stretto.transport.streams`).
 """
 
 from __future__ import annotations
 
-import os
 import select
 import socket
-import ssl
 import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from typing import NamedTuple, Protocol, TypeAlias
 
@@ -26,20 +25,17 @@ from stretto.errors import PeerLost, ProtocolError
 from stretto.transport import framing
 from stretto.transport.addresses import is_this_machine
 from stretto.transport.event_loop import EventLoop
-from stretto.transport.lanes import Gauge, OfferedLanes, Stripes
+from stretto.transport.lanes import CAPPED_RATES, FAST_STRIPE_BYTES, LONG_STRIPE_BYTES, Gauge, OfferedLanes, Stripes
 from stretto.transport.pending_receive import PendingReceive
-from stretto.transport.sockets import can_set_wake_bytes
+from stretto.transport.sockets import adapt_to_rate
+from stretto.transport.streams import SealedSocket, Stream, open_stream
 from stretto.transport.tcp_info import TcpStats, add_up, read_round_trip, read_tcp_stats
-from stretto.transport.tls import receive_records, send_records
 
 _MAX_VIEWS_PER_WRITE = 32
 _MAX_FRAMES_PER_READ = 4
+_LANE_MASK = 0xFF
 _PART_BYTES = 512 << 10
 """Bytes of a tensor that are received before they are added to another one, so that they are still in the cache."""
-_MAX_WAKE_BYTES = 512 << 10
-"""While a larger body is read, the kernel wakes this process when this many bytes are there, not for each packet."""
-_MIN_WAKE_BYTES = 32 << 10
-"""Below this it is not worth a system call to ask for that."""
 
 LaneDialer: TypeAlias = Callable[[int, Callable[[Mapping[int, socket.socket]], None]], bool]
 """See :meth:`stretto.transport.connector.Connector.dial_lanes`."""
@@ -164,34 +160,29 @@ class SocketConnection(BaseConnection):
         super().__init__(mesh, peer)
         self.sock: socket.socket | None = None
         self.offered = OfferedLanes()
-        self._sockets: list[socket.socket] = []
+        self._streams: list[Stream] = []
         self._writing = self._reading = Stripes([])
         self._dial_lanes = dial_lanes
         self._gauge: Gauge | None = None
         """None if this side will not ask for lanes."""
-        self._announcement: memoryview | None = None
+        self._stripe_bytes = 0
+        self._announcement: bytes | None = None
         """The queued frame after which this side writes to all lanes."""
         self._queue: deque[_QueuedView] = deque()
-        self._watched: dict[socket.socket, int] = {}
-        self._wake_bytes, self._sets_wake_bytes = 1, False
+        self._watched: dict[Stream, int] = {}
 
     @property
     def is_open(self) -> bool:
         return self.sock is not None
 
     def open(self, sock: socket.socket) -> None:
-        sock.setblocking(False)
-        self.sock, self._sockets = sock, [sock]
-        self._writing = self._reading = Stripes([sock])
+        self.sock = sock
+        self._streams = [open_stream(sock)]
+        self._writing = self._reading = Stripes(self._streams)
         with suppress(OSError):  # (it has ended already, which reading shows)
             self.ends_here = sock.family == socket.AF_UNIX or is_this_machine(sock.getpeername()[0])
-            if isinstance(sock, ssl.SSLSocket) and sock.family != socket.AF_UNIX:
+            if isinstance(sock, SealedSocket) and sock.family != socket.AF_UNIX:
                 self._gauge = Gauge(read_round_trip(sock))
-        self._sets_wake_bytes = (
-            sock.family != socket.AF_UNIX
-            and not isinstance(sock, ssl.SSLSocket)
-            and can_set_wake_bytes(os.uname().release)
-        )
         self.flush()
 
     def queue(self, views: list[memoryview], channel: FrameSender | None) -> None:
@@ -202,15 +193,17 @@ class SocketConnection(BaseConnection):
         self.mesh.loop.pending_flushes.add(self.flush)
 
     def discard_frames(self, below: int) -> None:
-        """Drop queued frames of channels numbered less than ``below``, except one that is partly sent already."""
+        """Drop queued frames of channels numbered less than ``below``, except those that are partly sent already."""
         super().discard_frames(below)
+        committed = sum(lane.committed for lane in self._streams)
         kept: deque[_QueuedView] = deque()
         drop = False
         for queued in self._queue:
-            if queued.starts_frame:
+            if queued.starts_frame and committed <= 0:
                 drop = queued.channel is not None and queued.channel.number < below
             if not drop:
                 kept.append(queued)
+            committed -= len(queued.view)
         self._queue = kept
 
     def flush(self) -> None:
@@ -219,16 +212,17 @@ class SocketConnection(BaseConnection):
             return
         try:
             while self._queue:
-                count = self._write()
-                if not count:
-                    break
-                self.sent += count
-                self._remove_written(count)
-        except (OSError, ssl.SSLError) as e:
+                lane, room = self._writing.at(self.sent)
+                views = [queued.view for queued in islice(self._queue, _MAX_VIEWS_PER_WRITE)]
+                self._remove_written(lane.write(views, room))
+        except BlockingIOError:
+            pass
+        except OSError as e:
             self.mesh.peer_lost(self.peer, f"writing to it failed: {e}")
             return
         self._watch()
         self._check_gauge()
+        self._check_rate(self.sock)
 
     def _watch(self) -> None:
         """Wait only for the lanes whose turn it is."""
@@ -238,30 +232,14 @@ class SocketConnection(BaseConnection):
             wanted[lane] = wanted.get(lane, 0) | select.EPOLLOUT
         if wanted != self._watched:
             for lane in self._watched.keys() - wanted.keys():
-                self.mesh.loop.unwatch(lane.fileno())
+                self.mesh.loop.unwatch(lane.sock.fileno())
             for lane, events in wanted.items() - self._watched.items():
-                self.mesh.loop.watch(lane.fileno(), events, self._on_ready)
+                self.mesh.loop.watch(lane.sock.fileno(), events, self._on_ready)
             self._watched = wanted
-
-    def _write(self) -> int:
-        """Write once; return the number of bytes written, 0 if the socket accepts none now."""
-        assert self.sock is not None
-        try:
-            if isinstance(self.sock, ssl.SSLSocket):
-                lane, room = self._writing.at(self.sent)
-                return send_records(lane, self._queue[0].view[:room])
-            if len(self._queue) == 1:
-                return self.sock.send(self._queue[0].view)
-            return self.sock.sendmsg([queued.view for queued in islice(self._queue, _MAX_VIEWS_PER_WRITE)])
-        except BlockingIOError:
-            return 0
-        except (ssl.SSLWantWriteError, ssl.SSLWantReadError):
-            # OpenSSL has encrypted these bytes and will send them, so their frame cannot be dropped any more.
-            self._queue[0] = self._queue[0]._replace(starts_frame=False)
-            return 0
 
     def _remove_written(self, count: int) -> None:
         """Remove the first ``count`` bytes from the queue."""
+        self.sent += count
         while count:
             view, channel, _ = self._queue[0]
             if count < len(view):
@@ -271,8 +249,9 @@ class SocketConnection(BaseConnection):
             self._queue.popleft()
             if channel is not None:
                 channel.write_done()
-            elif view is self._announcement:  # (TLS writes one view at a time, and so short a view as a whole)
-                self._writing, self.lanes = Stripes(self._sockets, self.sent), len(self._sockets)
+            elif view.obj is self._announcement:
+                self._writing = Stripes(self._streams, self._stripe_bytes, start=self.sent - count)
+                self.lanes = len(self._streams)
 
     def _on_ready(self, events: int) -> None:
         if events & select.EPOLLOUT:
@@ -284,98 +263,110 @@ class SocketConnection(BaseConnection):
         assert self.sock is not None
         try:
             self._read_frames()
-        except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except BlockingIOError:
             pass
         except ProtocolError as e:
             self.mesh.peer_lost(self.peer, f"it sent an invalid frame ({e})")
         except OSError as e:
             self.mesh.peer_lost(self.peer, f"reading from it failed: {e}")
-        self._set_wake_bytes()
-        if self.is_open and len(self._sockets) > 1:
-            self._watch()
-        self._check_gauge()
+        if self.is_open:
+            lane, room = self._reading.at(self.received)
+            lane.expect(min(self.reader.missing, room or self.reader.missing))
+            if len(self._streams) > 1:
+                self._watch()
+            self._check_gauge()
 
     def _read_frames(self) -> None:
         """Read what has arrived, but not too much, so that other connections have their turn."""
         frames = 0
-        while frames < _MAX_FRAMES_PER_READ:
-            sock, room = self._reading.at(self.received)
-            space = self.reader.space()[:room]
-            count = receive_records(sock, space) if isinstance(sock, ssl.SSLSocket) else sock.recv_into(space)
+        drained = None
+        while True:
+            lane, room = self._reading.at(self.received)
+            is_enough = lane is drained or frames >= _MAX_FRAMES_PER_READ
+            if is_enough and not lane.is_readable:
+                return
+            count = lane.read_into(self.reader.space()[:room])
             if not count:
                 self.end_of_stream()
                 return
             self.received += count
+            drained = lane if lane.is_drained else None
             for frame, body in self.reader.advance(count):
                 frames += 1
                 self.handle_frame(frame, body)
-            if count < len(space) and not isinstance(sock, ssl.SSLSocket):
-                return
-        if isinstance(sock, ssl.SSLSocket) and sock.pending():
-            self.mesh.loop.call_soon(self._read_if_open)
 
     def handle_frame(self, frame: framing.Frame, body: bytearray | memoryview) -> None:
         if frame.kind == framing.OPEN_LANES:
-            self._open_lanes()
+            self._open_lanes(_stripe_bytes_of(frame))
         elif frame.kind == framing.USE_LANES:
-            if len(self._sockets) == 1:
-                self._use_lanes(frame.channel, frame.tag)
-            self._reading = Stripes(self._sockets, self.received - self.reader.read_ahead)
+            if len(self._streams) == 1:
+                self._use_lanes(frame.channel, frame.tag & _LANE_MASK, _stripe_bytes_of(frame))
+            self._reading = Stripes(self._streams, self._stripe_bytes, start=self.received - self.reader.read_ahead)
         else:
             super().handle_frame(frame, body)
 
     def _check_gauge(self) -> None:
         """Both sides measure, since each one sees only its own way to a relay."""
         if self._gauge is not None and self._gauge.is_crowded(time.monotonic(), self.sent, self.received):
-            self._open_lanes()
+            self._open_lanes(LONG_STRIPE_BYTES)
 
-    def _open_lanes(self) -> None:
+    def _check_rate(self, sock: socket.socket) -> None:
+        if self._gauge is None:
+            return
+        rate = self._gauge.measure_rate(time.monotonic(), self.sent, must_wait=bool(self._queue))
+        if rate is None:
+            return
+        if not self.ends_here:
+            adapt_to_rate(sock, rate)
+        if self._gauge.is_capped(rate):
+            self._open_lanes(FAST_STRIPE_BYTES)
+
+    def _open_lanes(self, stripe_bytes: int) -> None:
         gauge, self._gauge = self._gauge, None
-        if gauge is not None and self._dial_lanes is not None and not self._dial_lanes(self.peer, self._on_lanes):
-            self.queue([memoryview(framing.encode_control(framing.OPEN_LANES))], None)
+        if gauge is None or self._dial_lanes is None:
+            return
+        if not self._dial_lanes(self.peer, partial(self._on_lanes, stripe_bytes)):
+            self.queue([memoryview(framing.encode_control(framing.OPEN_LANES, amount=stripe_bytes))], None)
 
-    def _on_lanes(self, lanes: Mapping[int, socket.socket]) -> None:
+    def _on_lanes(self, stripe_bytes: int, lanes: Mapping[int, socket.socket]) -> None:
         for number, lane in lanes.items():
             self.offered.add(number, lane)
         if lanes and self._dial_lanes is not None:
-            self._use_lanes(first := min(lanes), sum(1 << (number - first) for number in lanes))
+            first = min(lanes)
+            self._use_lanes(first, sum(1 << (number - first) for number in lanes), stripe_bytes)
         self.offered.close()
 
-    def _use_lanes(self, first: int, mask: int) -> None:
-        self._sockets, self._gauge = [*self._sockets, *self.offered.take(first, mask)], None
-        if self._dial_lanes is not None:  # (else this side has sent its last byte)
-            self._announcement = memoryview(framing.encode_control(framing.USE_LANES, first, mask))
-            self.queue([self._announcement], None)
-
-    def _set_wake_bytes(self) -> None:
-        """Tell the kernel how many bytes are worth a wake-up of this process."""
-        if self.sock is None or not self._sets_wake_bytes:
+    def _use_lanes(self, first: int, mask: int, stripe_bytes: int) -> None:
+        self._streams = [*self._streams, *self.offered.take(first, mask)]
+        self._stripe_bytes = stripe_bytes
+        self._gauge = None
+        if self._dial_lanes is None:  # (this side has sent its last byte)
             return
-        missing = self.reader.missing
-        wanted = min(missing, _MAX_WAKE_BYTES) if missing >= _MIN_WAKE_BYTES else 1
-        if wanted != self._wake_bytes:
-            self._wake_bytes = wanted
-            self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, wanted)
-
-    def _read_if_open(self) -> None:
-        if self.sock is not None:
-            self._read()
+        if stripe_bytes == FAST_STRIPE_BYTES:
+            for lane in self._streams:
+                adapt_to_rate(lane.sock, min(CAPPED_RATES))
+        # The write that takes the announcement must end within the first stripe, which is on the first lane.
+        self._writing = Stripes(self._streams[:1], stripe_bytes)
+        self._announcement = framing.encode_control(framing.USE_LANES, first, stripe_bytes | mask)
+        self.queue([memoryview(self._announcement)], None)
 
     def send_goodbye(self) -> None:
         if self.sock is not None:
             self.queue([memoryview(framing.encode_control(framing.GOODBYE))], None)
             self.flush()
         self._dial_lanes = None
-        for lane in self._sockets:
+        for lane in self._streams:
             with suppress(OSError):  # the peer may have closed already
-                socket.socket.shutdown(lane, socket.SHUT_WR)
+                lane.sock.shutdown(socket.SHUT_WR)
 
     def close(self, error: PeerLost | None = None) -> None:
-        for lane in self._sockets:
-            self.mesh.loop.unwatch(lane.fileno())
-            lane.close()
+        for lane in self._streams:
+            self.mesh.loop.unwatch(lane.sock.fileno())
+            lane.sock.close()
         self.offered.close()
-        self.sock, self._sockets, self._dial_lanes = None, [], None
+        self.sock = None
+        self._streams = []
+        self._dial_lanes = None
         super().close(error)
         while self._queue:
             channel = self._queue.popleft().channel
@@ -385,5 +376,12 @@ class SocketConnection(BaseConnection):
     def tcp_stats(self) -> TcpStats:
         if self.sock is None:
             return TcpStats()
-        further = (read_tcp_stats(lane, 0, 0) for lane in self._sockets[1:])
+        further = (read_tcp_stats(lane.sock, 0, 0) for lane in self._streams[1:])
         return add_up([read_tcp_stats(self.sock, self.sent, self.received), *further])
+
+
+def _stripe_bytes_of(frame: framing.Frame) -> int:
+    stripe_bytes = frame.tag & ~_LANE_MASK
+    if stripe_bytes not in (LONG_STRIPE_BYTES, FAST_STRIPE_BYTES):
+        raise ProtocolError(f"it asks for stripes of {stripe_bytes} bytes")
+    return stripe_bytes

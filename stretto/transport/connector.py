@@ -2,7 +2,8 @@
 
 There is one connection for each pair of processes, made when an exchange first needs it. Dialling and authentication
 block, so each attempt runs in a short-lived thread, which passes the finished socket to the event loop. Connections to
-other machines use TLS. An address is trusted only after its owner has proven the secret and its uid.
+other machines begin with TLS, and go on in encrypted records (:mod:`stretto.transport.streams`). An address is trusted
+only after its owner has proven the secret and its uid.
 
 Either side may dial. If both dial at once, the attempt of the lower uid is used, and the other one only if that fails;
 after authentication the listener answers with one byte whether it uses the connection.
@@ -36,11 +37,15 @@ from stretto.transport.handshake import ANYONE, TIMEOUT, Claim, Handshake, Purpo
 from stretto.transport.lanes import LANES
 from stretto.transport.relay import JOINED, Relay
 from stretto.transport.sockets import UNIX_PREFIX, configure
+from stretto.transport.streams import seal
 from stretto.transport.tls import TLS_FIRST_BYTE, Certificate, unwrap_tls
 from stretto.transport.tunnel import Tunnel
 
 _KEEP, _CROSSED = b"+", b"-"
-"""Answers of the listener after authentication: it uses this connection, or the one that it is dialling itself."""
+"""Answers of the listener after authentication: it uses this connection, or the one that it is dialling itself.
+
+They come after the end of TLS and before the first record. To forge one does no more than to cut the connection.
+"""
 _MAX_ATTEMPTS = 4
 _RELAYS_PER_ATTEMPT = 3
 """Processes that are asked to forward the connection, in each attempt but the first."""
@@ -193,9 +198,8 @@ class Connector:
             if claim.purpose is Purpose.RELAY:
                 self.relay.add_caller(claim.rank, claim.world, unwrap_tls(sock))
                 return
-            sock.settimeout(_TIMEOUT)
+            sock = _prepare_for_data(sock)
             if claim.purpose is Purpose.LANE:
-                configure(sock)
                 self._loop.call_soon(lambda: self._accept_lane(claim, sock))
             elif self._should_keep(claim.rank):
                 self._confirm(claim.rank, sock)
@@ -400,6 +404,7 @@ class Connector:
         claim, who = Claim(Purpose.LINK, 0, self._own.uid, peer), f"the {own_words().agent} at {route.name}"
         sock = self._call(sock, claim, who, encrypts=route.is_remote, may_relay=may_relay)
         try:
+            sock = _prepare_for_data(sock)
             sock.settimeout(None)
             verdict = sock.recv(1)
             if not verdict:
@@ -426,7 +431,7 @@ class Connector:
         if not lanes and self._open and peer in self._dialed:
             logger.warning(
                 f"{own_words().name(self._own.label)} cannot open further connections ({route.name}: "
-                f"{results[first]}), so its exchanges may not fill this long link; let firewalls allow {LANES} "
+                f"{results[first]}), so its exchanges may not fill this link; let firewalls allow {LANES} "
                 "connections for each pair of machines"
             )
         self._loop.call_soon(lambda: on_done(lanes))
@@ -437,8 +442,7 @@ class Connector:
         claim, who = Claim(Purpose.LANE, number, self._own.uid, peer), f"the {own_words().agent} at {route.name}"
         sock = self._call(sock, claim, who, encrypts=route.is_remote, may_relay=may_relay)
         try:
-            configure(sock)
-            sock.settimeout(TIMEOUT)
+            sock = _prepare_for_data(sock)
             if sock.recv(1) != _KEEP:
                 raise PeerLost(f"{who} closed the connection")
         except BaseException:
@@ -455,7 +459,6 @@ class Connector:
             sock.close()
 
     def _finish(self, peer: int, sock: socket.socket) -> None:
-        configure(sock)
         with self._lock:
             if self._open:
                 self._loop.call_soon(lambda: self._on_connected(peer, sock))
@@ -466,6 +469,13 @@ class Connector:
         return call(sock, self._secret, claim, lambda: self._certificate, who, encrypts=encrypts, may_relay=may_relay)[
             0
         ]
+
+
+def _prepare_for_data(sock: socket.socket) -> socket.socket:
+    """Return the socket that carries the data of an authenticated connection."""
+    configure(sock)  # (first, so that the short messages that end TLS do not wait for acknowledgments)
+    sock.settimeout(TIMEOUT)
+    return seal(sock)
 
 
 def _is_remote_address(address: str) -> bool:

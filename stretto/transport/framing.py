@@ -26,7 +26,10 @@ from stretto.errors import ProtocolError
 
 DATA, CREDIT, GOODBYE = 1, 2, 3
 OPEN_LANES, USE_LANES = 4, 5
-"""Asks the side that has dialed for further lanes; says that the bytes after this frame are striped over such lanes."""
+"""Asks the side that has dialed for further lanes; says that the bytes after this frame are striped over such lanes.
+
+The tag is the size of a stripe. In ``USE_LANES``, its lowest byte is the mask of the lanes.
+"""
 
 MAX_BODY_BYTES = 1 << 31
 MAX_TENSORS = 255

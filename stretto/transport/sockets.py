@@ -11,18 +11,23 @@ from typing import Final
 
 from stretto.errors import UsageError
 from stretto.transport.addresses import is_this_machine
+from stretto.transport.tcp_info import read_round_trip
 
 UNIX_PREFIX: Final = "unix:"
 """Prefix of the addresses of Unix sockets."""
 _TCP_NOTSENT_LOWAT: Final = 25
-_MAX_UNSENT_BYTES: Final = 256 << 10
+_MIN_UNSENT_BYTES: Final = 256 << 10
 """Bytes that the kernel may buffer beyond what it is sending; they cannot be taken back when an exchange is dropped."""
-_MAX_UNSENT_BYTES_HERE: Final = 2 << 20
-"""The same within a machine, where they are sent in no time: fewer, larger writes take less of the processor."""
+_MAX_UNSENT_BYTES: Final = 2 << 20
+"""The same on a fast link and within a machine, where they are sent in no time."""
+_UNSENT_SECONDS: Final = 0.02
+"""How long these bytes should keep a link busy, while the training has the core."""
 CONGESTION_CONTROL: Final = b"bbr"
 """BBR does not mistake a lost packet for a full network (Cardwell et al., ACM Queue 14(5), 2016)."""
-_CONGESTION_HERE: Final = b"reno"
-"""Within a machine no packet is lost. If BBR is the system's default, its pacing only takes time of the processor."""
+_WITHOUT_PACING: Final = b"reno"
+"""Within a machine and on a short, fast link, few packets are lost, and BBR's pacing only takes CPU time."""
+_FAST_RATE: Final = 1e9 / 8
+_SHORT_SECONDS: Final = 0.001
 _WAKES_WHEN_FULL: Final = 5, 12
 """The version of Linux from which on a process is woken if fewer bytes than ``SO_RCVLOWAT`` fit into the buffer."""
 
@@ -80,10 +85,23 @@ def configure(sock: socket.socket) -> None:
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 5)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 7000)
-    here = is_this_machine(sock.getpeername()[0])
-    sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _MAX_UNSENT_BYTES_HERE if here else _MAX_UNSENT_BYTES)
+    if is_this_machine(sock.getpeername()[0]):
+        _set_sending(sock, _MAX_UNSENT_BYTES, _WITHOUT_PACING)
+    else:
+        _set_sending(sock, _MIN_UNSENT_BYTES, CONGESTION_CONTROL)
+
+
+def adapt_to_rate(sock: socket.socket, rate: float) -> None:
+    """Set options for a connection to another machine that carries ``rate`` bytes per second."""
+    unsent_bytes = min(max(int(rate * _UNSENT_SECONDS), _MIN_UNSENT_BYTES), _MAX_UNSENT_BYTES)
+    is_short_and_fast = rate >= _FAST_RATE and read_round_trip(sock) < _SHORT_SECONDS
+    _set_sending(sock, unsent_bytes, _WITHOUT_PACING if is_short_and_fast else CONGESTION_CONTROL)
+
+
+def _set_sending(sock: socket.socket, unsent_bytes: int, congestion_control: bytes) -> None:
+    sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, unsent_bytes)
     with suppress(OSError):  # (`stretto doctor` reports machines without BBR)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, _CONGESTION_HERE if here else CONGESTION_CONTROL)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, congestion_control)
 
 
 @cache

@@ -13,7 +13,6 @@ import os
 import socket
 import ssl
 import threading
-from contextlib import suppress
 from functools import cache
 from typing import NamedTuple
 
@@ -23,7 +22,6 @@ TLS_FIRST_BYTE = b"\x16"
 """First byte of every TLS connection (a handshake record, RFC 8446 §5.1), and of no unencrypted Stretto connection."""
 
 _NAME = "stretto"
-_RECORD_BYTES = 16 << 10
 _LIFETIME = datetime.timedelta(days=3650)
 
 
@@ -84,33 +82,6 @@ def unwrap_tls(sock: socket.socket) -> socket.socket:
     plain = socket.socket(fileno=sock.unwrap().detach())
     plain.settimeout(timeout)
     return plain
-
-
-def send_records(sock: socket.socket, data: memoryview) -> int:
-    """Like ``send()`` of a nonblocking TLS socket, which takes only one record and sends that in packets of its own.
-
-    Here the kernel gathers many records, so that both sides handle fewer packets and wake up less often.
-    """
-    if len(data) <= _RECORD_BYTES or sock.family == socket.AF_UNIX:
-        return sock.send(data)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
-    try:
-        count = sock.send(data)
-        with suppress(ssl.SSLWantWriteError, ssl.SSLWantReadError):
-            while count < len(data) and (more := sock.send(data[count:])):
-                count += more
-        return count
-    finally:
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 0)
-
-
-def receive_records(sock: socket.socket, space: memoryview) -> int:
-    """Like ``recv_into()`` of a nonblocking TLS socket, but goes on after each full record."""
-    count = more = sock.recv_into(space)
-    with suppress(ssl.SSLWantWriteError, ssl.SSLWantReadError):
-        while more == _RECORD_BYTES and count < len(space):
-            count += (more := sock.recv_into(space[count:]))
-    return count
 
 
 def make_certificate() -> Certificate:

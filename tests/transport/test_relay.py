@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import resource
 import socket
-import ssl
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -30,10 +29,12 @@ from stretto.transport.event_loop import EventLoop, Task
 from stretto.transport.gateway import serve_gateway
 from stretto.transport.gateway_lines import GatewayLines
 from stretto.transport.handshake import Claim, Handshake, Purpose, authenticate
-from stretto.transport.lanes import LANES, Gauge
+from stretto.transport.lanes import FAST_STRIPE_BYTES, LANES, Gauge
 from stretto.transport.mesh import Mesh
 from stretto.transport.relay import JOINED, Relay
 from stretto.transport.sockets import listen_tcp
+from stretto.transport.streams import SealedSocket
+from stretto.transport.tcp_info import read_tcp_stats
 from stretto.transport.tls import make_certificate
 
 pytestmark = pytest.mark.network
@@ -79,7 +80,7 @@ class FirewalledAgent:
         )
 
     def _adopt(self, uid: int, sock: socket.socket) -> None:
-        self.encrypted.append(isinstance(sock, ssl.SSLSocket))
+        self.encrypted.append(isinstance(sock, SealedSocket))
         self.mesh.add_connection(uid, sock)
 
     def _lose(self, uid: int, why: str) -> None:
@@ -281,8 +282,32 @@ def test_agents_train_although_two_machines_cannot_reach_each_other(
 @pytest.mark.parametrize(
     ("mbit", "round_trip", "is_crowded"), [(215, 0.1, True), (100, 0.04, False), (10_000, 0.001, False)]
 )
-def test_only_a_long_and_fast_link_gets_lanes(mbit: int, round_trip: float, is_crowded: bool) -> None:
+def test_only_a_long_and_fast_link_fills_the_buffer_of_a_connection(
+    mbit: int, round_trip: float, is_crowded: bool
+) -> None:
     assert Gauge(round_trip).is_crowded(1.0, 0, mbit * 125_000) == is_crowded
+
+
+@pytest.mark.parametrize(
+    ("gbit", "round_trip", "must_wait", "is_capped"),
+    [
+        (4.8, 0.0002, True, True),
+        (4.8, 0.0002, False, False),
+        (2.5, 0.0002, True, False),
+        (9.5, 0.0002, True, False),
+        (4.8, 0.04, True, False),
+    ],
+)
+def test_a_short_link_is_capped_if_the_sender_waits_at_about_5_gbit(
+    gbit: float, round_trip: float, must_wait: bool, is_capped: bool
+) -> None:
+    """The sender writes 8 MB in each of ten exchanges, with a second between them."""
+    gauge = Gauge(round_trip)
+    rates = []
+    for sent in range(1, 81):
+        now = sent * 0.008 / gbit + (sent - 1) // 8
+        rates.append(gauge.measure_rate(now, sent * 1_000_000, must_wait=must_wait and sent % 8 > 0))
+    assert any(gauge.is_capped(rate) for rate in rates if rate is not None) == is_capped
 
 
 def exchange_until(agents: Sequence[FirewalledAgent], until: Callable[[], bool]) -> None:
@@ -304,14 +329,18 @@ def exchange_until(agents: Sequence[FirewalledAgent], until: Callable[[], bool])
 
 @pytest.fixture
 def crowd(gather, monkeypatch):
-    """Return agents, and both ends of a connection that is crowded for one side."""
+    """Return agents, and both ends of a connection that is crowded, or capped, for one side."""
     monkeypatch.setattr("stretto.transport.connector.is_this_machine", lambda _: False)
 
-    def crowd(side: int, *blocked: bool):
+    def crowd(side: int, *blocked: bool, is_capped: bool = False):
         agents = gather(*blocked)
         exchange_until(agents, lambda: True)
         ends = [agents[rank].mesh.connection_to(2 - rank) for rank in (0, 1)]
-        ends[side]._gauge.is_crowded = lambda *_: True
+        if is_capped:
+            ends[side]._gauge = Gauge(round_trip=0.0002)
+            ends[side]._gauge.measure_rate = lambda *_, **__: 4.8e9 / 8
+        else:
+            ends[side]._gauge.is_crowded = lambda *_: True
         return agents, ends
 
     return crowd
@@ -326,6 +355,17 @@ def test_messages_stay_whole_and_in_order_while_either_side_adds_lanes(crowd, si
     agents[0].mesh.send_goodbye()
     run(agents, lambda: not ends[1].is_open)
     assert ends[1].said_goodbye
+
+
+@pytest.mark.parametrize("side", [0, 1])
+def test_a_capped_connection_spreads_large_stripes_over_its_lanes_in_both_directions(crowd, side) -> None:
+    agents, ends = crowd(side, False, False, is_capped=True)
+    exchange_until(agents, lambda: all(end.lanes == LANES for end in ends))
+    began = ends[0].sent
+    exchange_until(agents, lambda: ends[0].sent > began + LANES * FAST_STRIPE_BYTES)
+    for end in ends:
+        assert end._stripe_bytes == FAST_STRIPE_BYTES
+        assert all(read_tcp_stats(lane.sock, 0, 0).sent > FAST_STRIPE_BYTES for lane in end._streams)
 
 
 @pytest.mark.parametrize("is_relayed", [False, True])
@@ -357,8 +397,8 @@ def test_a_connection_uses_the_lanes_that_it_can_get(crowd, allowed, monkeypatch
 def test_a_broken_lane_ends_the_connection_on_both_sides(crowd) -> None:
     agents, ends = crowd(0, False, False)
     exchange_until(agents, lambda: all(end.lanes == LANES for end in ends))
-    sockets = [*ends[0]._sockets, *ends[1]._sockets]
-    socket.socket.shutdown(sockets[3], socket.SHUT_RDWR)
+    sockets = [lane.sock for end in ends for lane in end._streams]
+    sockets[3].shutdown(socket.SHUT_RDWR)
     for _ in range(4):
         agents[1].send(0, 1.0)
     run(agents, lambda: all(sock.fileno() < 0 for sock in sockets))

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import socket
-import ssl
-from contextlib import ExitStack, suppress
-from types import SimpleNamespace
+from contextlib import suppress
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
 from stretto.transport.connection import SocketConnection
-from stretto.transport.sockets import can_set_wake_bytes
-from stretto.transport.tls import Certificate
+from stretto.transport.records import MAX_RECORD_BYTES, RecordReader, RecordWriter
+from stretto.transport.sockets import adapt_to_rate, can_set_wake_bytes
+from stretto.transport.streams import SealedSocket, open_stream
 
 
 @pytest.mark.parametrize(
@@ -30,28 +29,48 @@ def test_a_receiver_waits_for_many_bytes_only_where_the_kernel_wakes_it_in_any_c
     assert can_set_wake_bytes(release) == safe
 
 
-def test_a_frame_that_tls_has_encrypted_is_sent_although_its_exchange_is_dropped() -> None:
-    with ExitStack() as stack:
-        one, other = socket.socketpair()
-        sender = stack.enter_context(Certificate().wrap_client(one, handshake=False))
-        receiver = stack.enter_context(Certificate().wrap_server(other, handshake=False))
-        for sock in [sender, receiver] * 3:
-            sock.setblocking(False)
-            with suppress(ssl.SSLWantReadError):
-                sock.do_handshake()
+@pytest.mark.parametrize(
+    ("mbit", "round_trip", "unsent_bytes", "congestion_control"),
+    [
+        (10, 0.0002, 256 << 10, b"bbr"),
+        (400, 0.0002, 1_000_000, b"bbr"),
+        (10_000, 0.002, 2 << 20, b"bbr"),
+        (10_000, 0.0002, 2 << 20, b"reno"),
+    ],
+)
+def test_a_fast_link_gets_more_unsent_bytes_and_if_it_is_short_no_pacing(
+    mbit: int, round_trip: float, unsent_bytes: int, congestion_control: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("stretto.transport.sockets.read_round_trip", lambda _: round_trip)
+    sock = Mock()
+    adapt_to_rate(sock, mbit * 125_000)
+    assert [call.args[2] for call in sock.setsockopt.call_args_list] == [unsent_bytes, congestion_control]
+
+
+def test_frames_that_are_encrypted_are_sent_although_their_exchange_is_dropped() -> None:
+    """The socket takes only a part of the records. They hold two frames, and the beginning of the third."""
+    size = MAX_RECORD_BYTES * 2 // 5
+    one, other = socket.socketpair()
+    with SealedSocket(fileno=one.detach()) as sender, SealedSocket(fileno=other.detach()) as receiver:
+        for sock in (sender, receiver):
+            sock.writer = RecordWriter(b"a secret")
+            sock.reader = RecordReader(b"a secret")
+        sender.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
         mesh: Any = Mock()
-        old: Any = SimpleNamespace(number=1, pending_writes=0, write_done=int)
-        connection, frames = SocketConnection(mesh, 1), 0
+        old: Any = Mock(number=1, pending_writes=0)
+        connection = SocketConnection(mesh, 1)
         connection.open(sender)
-        while connection.sent == 100 * frames:  # until the socket is full
-            connection.queue([memoryview(b"o" * 100)], old)
-            connection.flush()
-            frames += 1
+        for _ in range(5):
+            connection.queue([memoryview(b"h"), memoryview(b"o" * size)], old)
+        connection.flush()
+        assert not old.write_done.called
         connection.discard_frames(below=2)
-        connection.queue([memoryview(b"n" * 200)], None)
+        connection.queue([memoryview(b"new")], None)
+        stream = open_stream(receiver)
+        space = memoryview(bytearray(size))
         received = b""
-        for _ in range(frames + 4):
+        for _ in range(500):
             connection.flush()
-            with suppress(ssl.SSLWantReadError):
-                received += receiver.recv(1000)
-        assert received == b"o" * 100 * frames + b"n" * 200
+            with suppress(BlockingIOError):
+                received += space[: stream.read_into(space)]
+        assert received == (b"h" + b"o" * size) * 3 + b"new"
