@@ -20,13 +20,11 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, TensorDataset
 
 from benchmarks.learning.recipes import RECIPES, Training
-from stretto.collectives.tile_sum import add_payloads
-from stretto.core import native
-from stretto.hooks.messages.gradients import ReadGradients, WriteGradients
-from stretto.hooks.script.gradients.tiled import TiledGradients
+from stretto.hooks.script.gradients.parameters import TrainedParameters
+from stretto.hooks.script.gradients.summand import GradientSummand
 from stretto.hooks.script.optimizers.larger_batches import scale_settings, warm_up
 from stretto.hooks.script.optimizers.momentum import orthogonalizes
-from stretto.hooks.shared.tiles import Precision, TileBucket
+from stretto.hooks.shared.tiles import Precision
 from stretto.joined.protocol.policy.candidates import least_bits
 
 _MACHINES: Final = 4
@@ -55,15 +53,16 @@ class _Rounded(Training):
         for inputs, targets in zip(x.chunk(_MACHINES), y.chunk(_MACHINES), strict=True):
             self.model.zero_grad()
             super().backward(inputs, targets)
-            gradients = TiledGradients(self.optimizers, native.library())
-            whole = TileBucket(sum(gradients.tiles, ()), precision)
-            payloads.append(torch.empty(whole.stop, dtype=torch.uint8))
-            for bucket in range(len(gradients.tiles)):
-                gradients.write(payloads[-1], WriteGradients(0, precision, bucket), len(inputs) / len(x))
-        total = payloads[0].clone()
-        if len(payloads) > 1:
-            add_payloads(payloads, whole, total)
-        gradients.read(total, ReadGradients(0, precision, 1.0))
+            summand = GradientSummand(TrainedParameters(self.optimizers), (), precision)
+            summand.weight = len(inputs) / len(x)
+            summand.has_samples = True
+            sizes = map(precision.size_sections, summand.tiles)
+            payloads.append([torch.empty(sum(own), dtype=torch.uint8).split_with_sizes(own) for own in sizes])
+            for bucket, sections in enumerate(payloads[-1]):
+                summand.write(bucket, sections)
+        for bucket, parts in enumerate(zip(*payloads, strict=True) if len(payloads) > 1 else ()):
+            summand.add(bucket, summand.tiles[bucket], parts, parts[0])
+        summand.read([[sections] for sections in payloads[0]], 1.0)
 
 
 class _WithOwnGradients(Training):

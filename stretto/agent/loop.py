@@ -33,6 +33,7 @@ from stretto.agent.components import AgentComponents
 from stretto.agent.logged_values import flatten, is_name, is_number
 from stretto.agent.peers import Connected
 from stretto.checkpoint.state_dict import Stateful
+from stretto.communicator import Communicator
 from stretto.core import Network, Strategy
 from stretto.hooks.shared.manual_edits import ManualEdits
 from stretto.training.clock import Clock
@@ -265,6 +266,12 @@ class Loop:
             self._components.communicator.waiting_seconds += time.perf_counter() - begin
 
     # 4. Training in other processes: stretto.joined
+
+    @property
+    def communicator(self) -> Communicator:
+        """It moves the gradients of those processes. Even the only agent of such a run has one."""
+        assert self._components.communicator is not None
+        return self._components.communicator
 
     def allow_other_builds(self) -> None:
         """Accept agents with another build of this PyTorch release. That is safe if only weights are exchanged."""

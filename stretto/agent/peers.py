@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cache, cached_property, partial
+from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property, partial
 from typing import Any, Final, TypeVar
 
 import torch
@@ -20,7 +20,6 @@ from stretto.core.devices import to_cpu
 from stretto.core.round import RoundResult
 from stretto.core.storages import byte_view
 from stretto.errors import NonFinite, UsageError
-from stretto.hooks.shared.tiles import TileBucket
 from stretto.training.buckets.bucket import Bucket
 from stretto.training.interface import BucketExchange
 from stretto.training.peers import FIRST_BYTES, MAX_BYTES, Peers
@@ -193,22 +192,6 @@ class Connected(Peers):
         while (parts := self.gather_bytes(packed, call)) is None:
             continue
         return [packing.unpack(part) for part in parts]
-
-    # Gradients that another process encodes
-
-    def map_memory(self, fd: int, nbytes: int) -> Tensor:
-        return self._communicator.map_memory(fd, nbytes)
-
-    def sum_tiles(
-        self, buckets: Iterable[tuple[TileBucket, Tensor]], count: int, vote: Callable[[], bytes], call: str
-    ) -> list[bytes]:
-        @cache
-        def make_rows() -> Tensor:
-            own = torch.frombuffer(bytearray(vote()), dtype=torch.uint8)
-            return self._scratch[: len(own) * self._position.size].view(-1, len(own)).copy_(own)
-
-        result = self._communicator.sum_tiles(buckets, count, make_rows, call)
-        return [] if result is None or result.not_in_world else list(map(bytes, make_rows().tolist()))
 
     # The buckets of a strategy
 

@@ -1,13 +1,12 @@
 """Integer codes for matrices that were divided by the sizes of their rows and columns.
 
-The format is that of :mod:`stretto.hooks.shared.rounding`, with the tiles in the order of the elements.
+The format is that of :mod:`stretto.hooks.shared.quantization`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import ClassVar
+from typing import ClassVar, Final
 
 import torch
 from torch import Tensor
@@ -20,12 +19,14 @@ from stretto.codecs.base import (
     non_finite_error,
     view_bytes_as,
 )
-from stretto.core import CodecState, Payload, TensorInfo, native
+from stretto.core import CodecState, Payload, TensorInfo
 from stretto.core.arithmetic import is_finite
 from stretto.core.registry import register
 from stretto.errors import DamagedPayload, UsageError
-from stretto.hooks.shared.rounding import TileCodec
+from stretto.hooks.shared.quantization import Sections, TileCodec
 from stretto.hooks.shared.tiles import Precision, Tiles, cut
+
+_MOST_PADDING: Final = 8
 
 
 @dataclass(frozen=True)
@@ -42,37 +43,38 @@ class _Scaled(BaseCodec):
         if self.nonfinite == "raise" and not is_finite(flat):
             raise non_finite_error(flat, like, self)
         out = flat.new_empty(self.size(like), dtype=torch.uint8)
-        codec = TileCodec(Precision(self.bits), native.library())
-        for tiles, values, raw in self._split(like, flat, out):
-            codec.encode(values, tiles, raw)
+        out[-_MOST_PADDING:] = 0
+        codec, values, sections = self._split(like, flat, out)
+        codec.encode(values, sections)
         return (out,), state
 
     def decode(self, payload: Payload, like: TensorInfo, state: CodecState) -> tuple[Tensor, CodecState]:
         received = expect_one_tensor(payload, self.size(like), self)
         out = received.new_empty(like.numel, dtype=like.dtype)
-        codec = TileCodec(Precision(self.bits), native.library())
-        for tiles, values, raw in self._split(like, out, received):
-            codec.decode(view_bytes_as(raw, torch.float32).view(torch.uint8), tiles, values)
+        codec, values, sections = self._split(like, out, view_bytes_as(received, torch.float32).view(torch.uint8))
+        codec.decode([sections], values)
         # The extremes show NaN and infinity too, and need no copy of the tensor.
         if self.nonfinite == "raise" and like.numel and not is_finite(torch.stack(out.aminmax())):
             raise DamagedPayload(f"{self} has decoded NaN or infinity, which it never encodes")
         return out.view(like.shape), state
 
     def size(self, like: TensorInfo) -> int:
-        return Precision(self.bits).count_bytes(*_find_tiles(like))
+        return Precision(self.bits).count_bytes(_find_tiles(like))
 
     def bound(self, x: Tensor) -> float:
         """An element may become 0, and the unit of its block has eight bits. Usual errors are far smaller."""
         return 1.01 * float(torch.linalg.vector_norm(x, dtype=torch.float64))
 
-    def _split(self, like: TensorInfo, values: Tensor, raw: Tensor) -> Iterator[tuple[Tiles, Tensor, Tensor]]:
-        all_tiles = _find_tiles(like)
-        sizes = [*map(Precision(self.bits).count_bytes, all_tiles)]
-        return zip(all_tiles, values.split([tiles.numel for tiles in all_tiles]), raw.split(sizes), strict=True)
+    def _split(self, like: TensorInfo, flat: Tensor, raw: Tensor) -> tuple[TileCodec, list[Tensor], Sections]:
+        """Return the codec for the sorted tiles, their values, and their bytes."""
+        tiles = _find_tiles(like)
+        pairs = sorted(zip(tiles, flat.split([tile.numel for tile in tiles]), strict=False), key=lambda pair: pair[0])
+        codec = TileCodec(tuple(sorted(tiles)), Precision(self.bits), flat.device)
+        return codec, [values for _, values in pairs], raw[: sum(codec.sizes)].split(codec.sizes)
 
 
-def _find_tiles(like: TensorInfo) -> list[Tiles]:
-    return [tiles for shape in like.shapes for tiles in cut(shape)]
+def _find_tiles(like: TensorInfo) -> Tiles:
+    return tuple(tile for shape in like.shapes for tile in cut(shape))
 
 
 @register("scaled_int4", kind="codec")

@@ -8,10 +8,19 @@ import select
 import signal
 import socket
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
 from stretto.communicator.fork import fork
-from stretto.communicator.messages import MAX_MESSAGE, Leave, MapMemory, Request, Response, decode_answer, encode
+from stretto.communicator.messages import (
+    MAX_MESSAGE,
+    Leave,
+    MapMemory,
+    OpenPort,
+    Request,
+    Response,
+    decode_answer,
+    encode,
+)
 from stretto.communicator.options import CommunicatorOptions
 from stretto.communicator.process import run_communicator
 from stretto.communicator.shared_memory_path import RoundStatus
@@ -58,6 +67,10 @@ class Channel(Protocol):
 
     def open_memory(self, fd: int, nbytes: int) -> SharedMemory:
         """Return the memory of the communicator that a response has named."""
+        ...
+
+    def open_port(self, request: OpenPort) -> Any:
+        """Return the end for the rank: a socket, except in a simulation."""
         ...
 
     def is_alive(self) -> bool:
@@ -123,6 +136,12 @@ class ProcessChannel:
 
     def open_memory(self, fd: int, nbytes: int) -> SharedMemory:
         return SharedMemory.open(self.pid, fd, nbytes)
+
+    def open_port(self, request: OpenPort) -> socket.socket:
+        of_rank, of_communicator = socket.socketpair()
+        with of_communicator, contextlib.suppress(ConnectionError):  # (then the next request fails too)
+            socket.send_fds(self._socket, [encode(request)], [of_communicator.fileno()])
+        return of_rank
 
     def is_alive(self) -> bool:
         return not self._hangup.poll(0)

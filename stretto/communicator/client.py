@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from hashlib import blake2b
 from typing import Any, Final
 from zlib import crc32
@@ -36,7 +36,9 @@ from stretto.communicator.messages import (
     KeepSetupRecord,
     Leave,
     LoadCodecState,
+    OpenPort,
     Push,
+    RevokePlan,
     RoundChecked,
     SetStrategy,
     SetupRecordFetched,
@@ -55,7 +57,6 @@ from stretto.communicator.shared_memory_path import SharedMemoryRound
 from stretto.core import Network, Payload, World
 from stretto.core.round import BACKWARD, BucketLayout, RoundResult
 from stretto.errors import StrettoError
-from stretto.hooks.shared.tiles import TileBucket
 from stretto.transport.report import Report
 from stretto.transport.shared_memory import SharedMemory, SharedMemoryAllReduce
 
@@ -425,21 +426,6 @@ class Communicator:
         self.waiting_for_numbers += self.waiting_seconds - before
         return self._report_changes(result)
 
-    def sum_tiles(
-        self, buckets: Iterable[tuple[TileBucket, Tensor]], count: int, vote: Callable[[], Tensor], call: str
-    ) -> RoundResult | None:
-        """Sum ``count`` buckets in place. The same round gathers the first row of ``vote()`` into that matrix."""
-        report = self._report_step(call, request_hash=count)
-        numbers = []
-        for index, (tiles, x) in enumerate(buckets):
-            numbers.append(self._request("sum_tiles", x, tiles=tiles, index=index, count=count + 1, step_report=report))
-            report = b""
-        rows = vote()
-        numbers.append(self._request("gather", rows.view(-1), part=rows.shape[1], index=count, count=count + 1))
-        *_, result = map(self._wait_for, numbers)
-        self.after_round()
-        return self._report_changes(result)
-
     def measure_network(self) -> Network:
         """Measure the network between the agents, and return what they agree on."""
         x = self._numbers[32:48].view(torch.float64)
@@ -517,6 +503,15 @@ class Communicator:
                 max(self._position.round, self._last_round), self._position.peer_exchanges + 1
             )
             self._connection.send(UpdatePosition(self._position))
+
+    # For the ranks of stretto join
+
+    def open_port(self, number: int, memory: Tensor, *, is_local: bool) -> Any:
+        """Return the socket on which a rank has the bytes of ``memory`` moved, which is from :meth:`map_memory`."""
+        return self._channel.open_port(OpenPort(number, self._connection.locate(memory), is_local))
+
+    def revoke_plan(self, plan: int, labels: Sequence[int]) -> None:
+        self._connection.send(RevokePlan(plan, tuple(labels)))
 
     # State of the communicator
 

@@ -93,6 +93,21 @@ class StartTransfer(msgspec.Struct, tag=True, frozen=True):
     location: TensorLocation
 
 
+class OpenPort(msgspec.Struct, tag=True, frozen=True):
+    """Serve a rank of ``stretto join`` on the socket that comes with this request. See ``RankPort``."""
+
+    number: int
+    location: TensorLocation
+    is_local: bool
+
+
+class RevokePlan(msgspec.Struct, tag=True, frozen=True):
+    """End this plan for all-reduces, and tell the agents with these labels."""
+
+    plan: int
+    labels: tuple[int, ...]
+
+
 class HurryTransfer(msgspec.Struct, tag=True, frozen=True):
     """The training process waits for that transfer."""
 
@@ -256,6 +271,8 @@ Request: TypeAlias = (
     | AskServers
     | StartTransfer
     | HurryTransfer
+    | OpenPort
+    | RevokePlan
     | UpdatePosition
     | EnableSharedMemory
     | SnapshotReady

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import socket
-import ssl
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Protocol
@@ -24,6 +23,7 @@ from stretto.transport.event_loop import EventLoop
 from stretto.transport.mesh import Mesh
 from stretto.transport.relay import Relay
 from stretto.transport.shared_memory import SharedMemory
+from stretto.transport.streams import SealedSocket
 from stretto.transport.tls import make_certificate
 from stretto.transport.tunnel import Tunnel
 
@@ -243,6 +243,9 @@ class NodeContext:
     def drop_channels(self) -> None:
         self.mesh.drop_channels()
 
+    def drop_exchanges(self, exchanges: range) -> None:
+        self.mesh.drop_exchanges(exchanges)
+
     def share_tensor(self, x: Tensor) -> Tensor | None:
         return self.shared_tensors.share(x) if self.shares_memory else None
 
@@ -274,7 +277,7 @@ class NodeContext:
         self.mesh.peer_lost(uid, why)
 
     def _on_connected(self, uid: int, sock: socket.socket) -> None:
-        self.event("connect", peer=uid, family=sock.family.name, tls=isinstance(sock, ssl.SSLSocket))
+        self.event("connect", peer=uid, family=sock.family.name, tls=isinstance(sock, SealedSocket))
         self.mesh.add_connection(uid, sock)
 
     def _on_peer_lost(self, uid: int, why: str, left: bool) -> None:

@@ -32,6 +32,8 @@ from stretto.communicator.messages import (
     KeepSetupRecord,
     Leave,
     MapMemory,
+    OpenPort,
+    Request,
     Response,
     RoundChecked,
     SetupRecordFetched,
@@ -42,6 +44,7 @@ from stretto.communicator.messages import (
 )
 from stretto.communicator.node import Node
 from stretto.communicator.options import CommunicatorOptions
+from stretto.communicator.rank_sockets import RankSocket
 from stretto.communicator.session import Session
 from stretto.communicator.session.rounds import ExchangeRequest
 from stretto.communicator.session_requests import Responder, SessionRequests
@@ -132,15 +135,17 @@ class _CommunicatorProcess:
 
     # Requests of the training process
 
-    def _receive_request(self, _: int) -> None:
+    def _receive_request(self, _events: int) -> None:
         try:
-            raw = self._socket.recv(MAX_MESSAGE)
+            raw, descriptors, _, _ = socket.recv_fds(self._socket, MAX_MESSAGE, 1)
         except ConnectionError:  # the training process ended before it had read all responses
             raw = b""
         if not raw:
             self._node.finished = True
             return
-        request = decode_request(raw)
+        self._carry_out(decode_request(raw), descriptors)
+
+    def _carry_out(self, request: Request, descriptors: list[int]) -> None:
         match request:
             case ExchangeRequest():  # (first, since most requests are exchanges)
                 self._requests.carry_out(request)
@@ -154,6 +159,8 @@ class _CommunicatorProcess:
                 memory = SharedMemory.open(self._training_pid, request.fd, request.nbytes)
                 self._requests.map_memory(request.number, memory)
                 self._context.shared_tensors.register(request.number, self._training_pid, request.fd, memory)
+            case OpenPort():
+                RankSocket(self._loop, descriptors[0], request, self._requests)
             case ConfigureGroup():
                 self._requests.carry_out(request)
                 release_freed_memory()  # (that of the first weights, or of the last strategy)

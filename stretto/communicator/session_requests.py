@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from torch import Tensor
 
@@ -19,11 +20,13 @@ from stretto.communicator.messages import (
     LoadCodecState,
     LoadState,
     MemoryReady,
+    OpenPort,
     Push,
     Request,
     RequestMemory,
     RequestSnapshot,
     Response,
+    RevokePlan,
     SetStrategy,
     SnapshotReady,
     StartServing,
@@ -34,11 +37,14 @@ from stretto.communicator.messages import (
     UpdatePosition,
 )
 from stretto.communicator.session import Session
+from stretto.communicator.session.gradient_transfers import RankPort
 from stretto.communicator.session.rounds import ExchangeRequest
 from stretto.core import Payload
 from stretto.core.registry import parse
 from stretto.core.round import RoundResult
 from stretto.errors import StrettoError
+from stretto.hooks.messages.transfers import Arrived
+from stretto.hooks.messages.transfers import Request as RankRequest
 from stretto.transport.shared_memory import SharedMemory
 
 
@@ -76,6 +82,11 @@ class SessionRequests:
         """Requests refer to this memory by this number from now on."""
         self._mapped[number] = memory
 
+    def open_port(self, request: OpenPort, reply: Callable[[Arrived], None]) -> Callable[[RankRequest], None]:
+        """Return what carries out the requests of a rank."""
+        port = RankPort(request.number, self._tensor(request.location), reply, is_local=request.is_local)
+        return partial(self._session.gradient_transfers.carry_out, port)
+
     def carry_out(self, request: Request) -> None:
         session = self._session
         match request:
@@ -93,6 +104,8 @@ class SessionRequests:
                 session.start_transfer(request.number, request.plan, self._tensor(request.location))
             case HurryTransfer():
                 session.hurry_transfer()
+            case RevokePlan():
+                session.gradient_transfers.revoke(request.plan, request.labels)
             case SnapshotReady():
                 session.snapshot_ready(self._tensor(request.location))
             case MemoryReady():

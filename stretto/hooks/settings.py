@@ -75,7 +75,6 @@ class Settings(Message):
         begins_apart: whether a framework makes its first steps alone. A plain loop is told so at its first offer.
         store_port: on a machine of ``--local``, the port that replaces those of ``torch.distributed``; else 0.
         parent_has_optimizer: whether the process that has started this one had created an optimizer.
-        kernels: the file of Stretto's compiled loops, if it has one.
         is_dry_run: whether ``stretto plan`` only times the first steps.
         undo_log: which files the command must not replace.
         resume: None unless this machine may train alone.
@@ -100,7 +99,6 @@ class Settings(Message):
     store_port: int = 0
     parent_has_optimizer: bool = False
     briefing: Briefing = field(default_factory=Briefing)
-    kernels: str = ""
     is_dry_run: bool = False
     undo_log: UndoConfig | None = None
     resume: ResumeConfig | None = None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -16,6 +16,7 @@ from stretto.communicator.messages import (
     GetCodecState,
     KeepSetupRecord,
     Leave,
+    OpenPort,
     Request,
     Response,
     SetupRecordFetched,
@@ -24,6 +25,7 @@ from stretto.communicator.session import Session
 from stretto.communicator.session_requests import SessionRequests
 from stretto.communicator.shared_memory_path import RoundStatus
 from stretto.errors import StrettoError
+from stretto.hooks.messages import transfers
 from stretto.membership import View
 from stretto.simulation.process import TO_SESSION, TO_TRAINER, SimulatedProcess
 from stretto.simulation.script_thread import ScriptThread
@@ -33,6 +35,35 @@ from stretto.transport.shared_memory import SharedMemory
 def _private_memory(nbytes: int) -> SharedMemory:
     """Return zeroed memory without a file descriptor. Pages that are never touched cost nothing."""
     return SharedMemory(-1, SharedMemory.round_to_pages(nbytes))
+
+
+class SimulatedPort:
+    """The socket between a rank and the session. ``on_reply`` is called when there is something to receive."""
+
+    def __init__(self, process: SimulatedProcess, requests: SessionRequests, request: OpenPort) -> None:
+        self._process = process
+        self._replies: list[transfers.Arrived] = []
+        self._carry_out: Callable[[transfers.Request], None]
+        self.on_reply: Callable[[], None] = lambda: None
+        process.schedule(TO_SESSION, partial(self._open, requests, request))
+
+    def _open(self, requests: SessionRequests, request: OpenPort) -> None:
+        self._carry_out = requests.open_port(request, self._reply)
+
+    def send(self, requests: Sequence[transfers.Request]) -> None:
+        self._process.schedule(TO_SESSION, lambda: [*map(self._carry_out, requests)])
+
+    def _reply(self, arrived: transfers.Arrived) -> None:
+        self._process.schedule(TO_TRAINER, partial(self._deliver, arrived))
+
+    def _deliver(self, arrived: transfers.Arrived) -> None:
+        self._replies.append(arrived)
+        self.on_reply()
+
+    def receive(self) -> list[transfers.Arrived]:
+        replies = self._replies
+        self._replies = []
+        return replies
 
 
 class SimulatedChannel:
@@ -86,6 +117,9 @@ class SimulatedChannel:
     def open_memory(self, fd: int, nbytes: int) -> SharedMemory:
         assert self._codec_state is not None
         return self._codec_state
+
+    def open_port(self, request: OpenPort) -> SimulatedPort:
+        return SimulatedPort(self._process, self._requests, request)
 
     def is_alive(self) -> bool:
         return self._process.alive

@@ -326,6 +326,9 @@ class SimulatedProcess(ABC):
     def drop_channels(self) -> None:
         self.mesh.drop_channels()
 
+    def drop_exchanges(self, exchanges: range) -> None:
+        self.mesh.drop_exchanges(exchanges)
+
     def cpu_seconds(self) -> float:
         return 0.0
 

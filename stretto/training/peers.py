@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import mmap
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import torch
@@ -11,7 +10,6 @@ from torch import Tensor
 
 from stretto.core import Network, Payload
 from stretto.core.round import RoundResult
-from stretto.hooks.shared.tiles import TileBucket
 from stretto.training.buckets.bucket import Bucket
 from stretto.training.interface import BucketExchange
 from stretto.training.position import Position
@@ -132,22 +130,6 @@ class Peers:
     def gather(self, value: Any, call: str) -> list[Any]:
         """Return each agent's value, by rank: plain values and tensors, as in :mod:`stretto.checkpoint.packing`."""
         return [value]
-
-    # Gradients that another process encodes
-
-    def map_memory(self, fd: int, nbytes: int) -> Tensor:
-        """Return the bytes of an open file, as memory for :meth:`sum_tiles`."""
-        return torch.frombuffer(mmap.mmap(fd, nbytes), dtype=torch.uint8)
-
-    def sum_tiles(
-        self, buckets: Iterable[tuple[TileBucket, Tensor]], count: int, vote: Callable[[], bytes], call: str
-    ) -> list[bytes]:
-        """Sum ``count`` buckets in place, each as soon as it is yielded.
-
-        Returns:
-            Each agent's ``vote()`` after its last bucket; zeros if it is not in the sums. Votes have one length.
-        """
-        return [vote()] if len(list(buckets)) == count else []
 
     # The buckets of a strategy. ``group`` is the index of the ``prepare()`` call. Each exchange is started at once, and
     # the function that is returned waits for its end.

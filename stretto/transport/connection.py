@@ -95,12 +95,12 @@ class BaseConnection(ABC):
     def queue(self, views: list[memoryview], channel: FrameSender | None) -> None:
         """Send these bytes in order; ``channel.write_done()`` is called for each view once it is written or dropped."""
 
-    def discard_frames(self, below: int) -> None:
-        """Drop frames of channels whose number is less than ``below``, queued ones and the one that is being read.
+    def discard_frames(self, channels: range) -> None:
+        """Drop frames of the channels with these numbers, queued ones and the one that is being read.
 
         (A transport that cannot take queued frames back sends them.)
         """
-        self.reader.ignore_body(below)
+        self.reader.ignore_body(channels)
 
     @abstractmethod
     def send_goodbye(self) -> None:
@@ -192,15 +192,15 @@ class SocketConnection(BaseConnection):
             self._queue.append(_QueuedView(view, channel, i == 0))
         self.mesh.loop.pending_flushes.add(self.flush)
 
-    def discard_frames(self, below: int) -> None:
-        """Drop queued frames of channels numbered less than ``below``, except those that are partly sent already."""
-        super().discard_frames(below)
+    def discard_frames(self, channels: range) -> None:
+        """Drop queued frames of these channels, except those that are partly sent already."""
+        super().discard_frames(channels)
         committed = sum(lane.committed for lane in self._streams)
         kept: deque[_QueuedView] = deque()
         drop = False
         for queued in self._queue:
             if queued.starts_frame and committed <= 0:
-                drop = queued.channel is not None and queued.channel.number < below
+                drop = queued.channel is not None and queued.channel.number in channels
             if not drop:
                 kept.append(queued)
             committed -= len(queued.view)

@@ -204,9 +204,9 @@ class FrameReader:
         """How many bytes were read beyond the frame that was yielded last."""
         return self._end - self._start
 
-    def ignore_body(self, below: int) -> None:
-        """Write the rest of the present body to other memory if its channel's number is less than ``below``."""
-        if self._frame is None or self._frame.channel >= below:
+    def ignore_body(self, channels: range) -> None:
+        """Write the rest of the present body to other memory if it belongs to one of these channels."""
+        if self._frame is None or self._frame.channel not in channels:
             return
         if self._parts is not None:
             self._parts = _IgnoredParts(self._parts.memory)

@@ -60,6 +60,7 @@ class Mesh:
         self._lost_peers: dict[int, PeerLost] = {}
         self._past_bytes = [0, 0, 0, 0, 0]
         self._closed_below = 0
+        self._dropped = range(0)
         self.enter_world(world, rank)
 
     def enter_world(self, world: World, rank: int) -> None:
@@ -86,10 +87,19 @@ class Mesh:
     def drop_channels(self) -> None:
         """Drop all channels of this world, and the frames that are still on the way for them."""
         self._closed_below = (self.world.number + 1) << EXCHANGE_BITS
-        for number in [n for n in self._channels if n < self._closed_below]:
+        self._drop(range(self._closed_below))
+
+    def drop_exchanges(self, exchanges: range) -> None:
+        """Do the same for some exchanges of this world, which include those of any earlier call in it."""
+        first = self.world.number << EXCHANGE_BITS
+        self._dropped = range(first + exchanges.start, first + exchanges.stop)
+        self._drop(self._dropped)
+
+    def _drop(self, channels: range) -> None:
+        for number in [n for n in self._channels if n in channels]:
             del self._channels[number]
         for connection in self._connections.values():
-            connection.discard_frames(self._closed_below)
+            connection.discard_frames(channels)
 
     def open_channel(self, exchange: int, *, include_servers: bool = False) -> Channel:
         """Return the channel of an exchange in this world; it may exist already because a peer's message came first.
@@ -110,9 +120,9 @@ class Mesh:
         self._channels.pop(self.world.number << EXCHANGE_BITS | exchange, None)
 
     def _find_channel(self, number: int) -> Channel | None:
-        """Return the channel that a frame belongs to; None if this process has left its world."""
+        """Return the channel that a frame belongs to; None if that was dropped, or its world was left."""
         channel = self._channels.get(number)
-        if channel is None and number >= self._closed_below:
+        if channel is None and number >= self._closed_below and number not in self._dropped:
             channel = self._new_channel(number)
         return channel
 

@@ -6,11 +6,9 @@ import pytest
 import torch
 
 from stretto.codecs import Int4, ScaledInt4, ScaledInt8
-from stretto.core import ParameterInfo, TensorInfo, native
+from stretto.core import ParameterInfo, TensorInfo
 from stretto.core.registry import parse
 from stretto.errors import DamagedPayload, NonFinite, UsageError
-from stretto.hooks.shared.rounding import TileCodec
-from stretto.hooks.shared.tiles import Precision, Tiles
 
 BOTH = pytest.mark.parametrize(("codec", "error"), [(ScaledInt4(), 0.25), (ScaledInt8(), 0.02)], ids=str)
 
@@ -82,19 +80,3 @@ def test_selected_elements_are_no_matrix():
 def test_a_payload_of_another_length_is_refused():
     with pytest.raises(DamagedPayload):
         ScaledInt4().decode((torch.zeros(9, dtype=torch.uint8),), TensorInfo.of(draw(70, 70)), None)
-
-
-@pytest.mark.skipif(native.library() is None, reason="the loops in C are not compiled")
-@pytest.mark.parametrize("bits", [4, 8])
-@pytest.mark.parametrize("tiles", [Tiles(13, 11, 3), Tiles(301, 8, 2), Tiles(70, 16), Tiles(3, 1500)], ids=str)
-def test_c_and_pytorch_compute_the_same_bits(tiles, bits):
-    x = draw(tiles.numel) * torch.logspace(-44, 37, tiles.numel)
-    x[[70, 200, 300]] = torch.tensor([math.inf, math.nan, 0.0])
-    results = []
-    for kernels in (native.library(), None):
-        codec = TileCodec(Precision(bits), kernels)
-        codec.encode(x, tiles, raw := torch.empty(Precision(bits).count_bytes(tiles), dtype=torch.uint8), 0.3)
-        codec.decode(raw, tiles, total := torch.empty_like(x), 1.7)
-        codec.add(raw, tiles, total)
-        results.append([raw, total])
-    torch.testing.assert_close(*results, rtol=0, atol=0, equal_nan=True)

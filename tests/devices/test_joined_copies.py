@@ -6,11 +6,12 @@ from unittest.mock import Mock
 import pytest
 import torch
 from support.devices import CPU, DEVICE, in_fork, standin_only
-from support.tiled_gradients import Payload
 from torch import nn
 
 from stretto.hooks.messages.rounds import Add, Arrival, DigestWeights, Read, Resume, Write
 from stretto.hooks.script import copies
+from stretto.hooks.script.gradients.parameters import TrainedParameters
+from stretto.hooks.script.gradients.summand import GradientSummand
 from stretto.hooks.script.history.loop_tensors import LoopTensors
 from stretto.hooks.script.model.modules import Modules
 from stretto.hooks.script.model.rank_model import RankModel
@@ -28,7 +29,7 @@ class Rank:
             self.optimizer.state[p]["master"] = x.to(device, copy=True)
         self.shared, starts = flatten(values), accumulate((x.nbytes for x in values[:-1]), initial=0)
         self.offsets = {f"0.0.{index}": start for index, start in enumerate(starts)}
-        self.model = RankModel(Modules(), self.connection, None, LoopTensors())
+        self.model = RankModel(Modules(), self.connection, LoopTensors())
         self.step()
         self.sync()
 
@@ -44,6 +45,27 @@ class Rank:
 
         self.connection.sync = follow
         self.model.sync(Arrival(rank=0, ranks=1, global_step=1, steps=1), [self.optimizer], Companions())
+
+
+class Payload:
+    """The buckets of some gradients, as the only summand."""
+
+    def __init__(self, weights, bits):
+        precision = tiles.Precision(bits)
+        self.summand = GradientSummand(TrainedParameters([torch.optim.SGD(weights)]), (), precision)
+        self.summand.has_samples = True
+        sizes = map(precision.size_sections, self.summand.tiles)
+        self.sections = [torch.empty(sum(own), dtype=torch.uint8).split(own) for own in sizes]
+        self.buckets = len(self.sections)
+
+    def write(self, weight=1.0):
+        self.summand.weight = weight
+        for bucket, out in enumerate(self.sections):
+            self.summand.write(bucket, out)
+        return torch.cat([section for bucket in self.sections for section in bucket])
+
+    def read(self, factor=1.0):
+        self.summand.read([[bucket] for bucket in self.sections], factor)
 
 
 def flatten(tensors):

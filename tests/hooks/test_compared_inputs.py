@@ -7,7 +7,7 @@ import torch
 
 from stretto.hooks.calls.call import Call
 from stretto.hooks.calls.tracked import Lineage, sum_up
-from stretto.joined.protocol.sync.contributions import have_same_inputs
+from stretto.hooks.messages.offers import have_same_inputs
 
 
 def agree(*batches, sources=("", "")):

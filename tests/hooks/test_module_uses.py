@@ -121,7 +121,7 @@ def test_embeddings_and_the_factors_of_lora_are_named_so_that_the_outer_step_doe
     layers = {name: nn.Linear(4, 4, bias=False) for name in ("exploration", "lora_A")}
     model, connection = nn.ModuleDict(layers | {"words": nn.Embedding(4, 4)}), Mock()
     connection.sync.return_value = Resume(1)
-    optimizer, rank = torch.optim.SGD(model.parameters()), RankModel(survey(model), connection, None, LoopTensors())
+    optimizer, rank = torch.optim.SGD(model.parameters()), RankModel(survey(model), connection, LoopTensors())
     rank.tensors.before_step("0", optimizer.param_groups)
     rank.edits.record()
     rank.sync(Arrival(rank=0, ranks=1, global_step=1, steps=1), [optimizer], Companions())

@@ -7,15 +7,16 @@ from dataclasses import replace
 import pytest
 
 from stretto.hooks.messages.gradients import Gradients, ScalerState
+from stretto.hooks.messages.offers import find_denominator, is_each_once
 from stretto.joined.protocol.events import note_suspects
 from stretto.joined.protocol.run_state import RunState
-from stretto.joined.protocol.sync.contributions import find_denominator, find_work, is_each_once, judge
+from stretto.joined.protocol.sync.contributions import find_work, judge
 
 SCALER = ScalerState(1024.0, 0)
 
 
 def offer(*indices, step=1, **details):
-    return Gradients(global_step=step, tiles=(), fraction=len(indices) / 2, micro_batches=indices, count=2, **details)
+    return Gradients(global_step=step, sizes=(), fraction=len(indices) / 2, micro_batches=indices, count=2, **details)
 
 
 def verdicts(norm_of, steps, **details):

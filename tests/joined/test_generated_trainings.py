@@ -16,7 +16,9 @@ import torch
 from support import changing_link, forked, scripted_policy
 from test_joined_runs import join as join
 
-from stretto.joined.machine.gradients import GradientBuffer
+from stretto.joined.machine import driver
+from stretto.joined.machine.transfers import Transfers
+from stretto.joined.protocol import events
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 CLAIM = "the model is that of one machine"
@@ -66,7 +68,7 @@ class Comparison:
 @pytest.fixture
 def compare(join, monkeypatch):
     """The tiny models can be rounded, and get several buckets, which travel during the backward pass."""
-    monkeypatch.setattr("stretto.hooks.shared.tiles._MIN_ROUNDED_NUMEL", 64)
+    monkeypatch.setattr("stretto.hooks.shared.tiles._MIN_QUANTIZED_NUMEL", 64)
     monkeypatch.setattr("stretto.hooks.shared.tiles._MIN_BUCKET_NUMEL", 64)
     transformers = pytest.importorskip("transformers")
     assert transformers.Trainer and transformers.LlamaForCausalLM  # (forks then need not import these)
@@ -206,20 +208,25 @@ def test_a_run_rightly_claims_the_model_of_one_machine(compare, changes):
     [("trainer", "edits gradients"), *((loop, "") for loop in ("trainer", "accelerate", "lightning", "plain"))],
 )
 def test_an_early_sum_counts_unless_the_script_changes_its_gradients_afterward(compare, loop, twist, monkeypatch):
-    def note(buffer, script, *arguments, all_reduce=GradientBuffer.all_reduce):
-        if script is not None:
-            print(f"sum, early: {script.gradients.is_early}", file=sys.stderr)
-        return all_reduce(buffer, script, *arguments)
+    def note(before, *arguments, begin_round=events.begin_round, **named):
+        print(f"late sums: {before.all_reduce.late_sums} after step {before.all_reduce.step}", file=sys.stderr)
+        return begin_round(before, *arguments, **named)
 
-    monkeypatch.setattr(GradientBuffer, "all_reduce", note)
-    monkeypatch.setattr("stretto.joined.machine.driver.HostGradients", lambda group, memory, network: network)
+    monkeypatch.setattr(events, "begin_round", note)
     both = compare(loop=loop, twist=twist)
     both.assert_equal()
-    early, late = (both.said.count(f"0| sum, early: {value}") for value in (True, False))
-    first = (
-        4 if loop in ("plain", "accelerate") else 2
-    )  # (all machines compute the first two steps of such a loop in full)
-    assert (early, late) == (2, 12) if twist else early > late == first
+    late, steps = map(int, re.findall(r"late sums: (\d+) after step (\d+)", both.said)[-1])
+    assert steps > 5 and late == (steps if twist else 0)
+
+
+@pytest.mark.parametrize(("machines", "codec"), [(2, ""), (3, "(codec=scaled_int4)")])
+def test_copies_that_read_each_others_memory_get_the_bits_of_machines_that_send(compare, machines, codec, monkeypatch):
+    def train():
+        return compare(f"--strategy=allreduce{codec}", loop="plain", machines=machines).joined["update"]
+
+    in_memory = train()
+    monkeypatch.setattr(driver, "Transfers", lambda group, memory, is_local: Transfers(group, memory, is_local=False))
+    torch.testing.assert_close(train(), in_memory, rtol=0, atol=0)
 
 
 @pytest.mark.proof

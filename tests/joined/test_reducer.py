@@ -7,62 +7,53 @@ from unittest.mock import Mock
 import pytest
 
 from stretto.errors import Disagreement
-from stretto.hooks.messages.gradients import Gradients, ScalerState
+from stretto.hooks.messages.gradients import Gradients, GradientSizes, HeldSum, ScalerState
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Cause
-from stretto.hooks.shared.tiles import Tiles
-from stretto.joined.protocol.ports import Sum
 from stretto.joined.protocol.replicas import ReplicaProgress, ReplicaState
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Report, Status
 from stretto.joined.protocol.sync.link_monitor import LinkMonitor
 from stretto.joined.protocol.sync.reducer import GradientReducer, _needs_round
+from stretto.joined.protocol.sync.sum_plans import SumPlans
 
-OFFER = Gradients(global_step=0, tiles=(((Tiles(256, 512, 128),),),), fraction=0.5, norm=1.0, seconds=20.0)
-"""It has 64 MiB."""
-EARLY = {"is_early": True, "norm": 0.0}
-SENT = {"is_sent": True}
+SIZES = GradientSizes(0, exact=64 << 20, int8=17_399_808, int4=9_011_200)
+OFFER = Gradients(global_step=0, sizes=(SIZES,), fraction=0.5, norm=1.0, seconds=20.0)
 
 
 class Machines:
-    """Their link carries 10 Mbit/s. ``bits``: those of each sum of gradients."""
+    """Their link carries 10 Mbit/s. ``bits``: those of each sum that the scripts have applied."""
 
     def __init__(self, strategy=None, is_in_memory=False):
         self.state = RunState(round=1)
         self.bits = []
         self._now = 0.0
         self._step = 0
+        self._plan = None
         host = Mock(now=lambda: self._now)
         self._group = Mock(gather=lambda own: {0: own})
-        gradients = Mock(all_reduce=self._sum, is_in_memory=is_in_memory)
+        transfers = Mock(probe=self._probe, is_in_memory=is_in_memory, round=1, reserve=lambda _: ((0, 1),))
         config = RunConfig(options=Options(strategy=strategy), machines=2)
-        link = LinkMonitor(host, self._group, gradients, lambda: config)
-        self._reducer = GradientReducer(self._group, gradients, lambda: config, link, Mock())
+        link = LinkMonitor(host, self._group, transfers, lambda: config)
+        self._reducer = GradientReducer(self._group, SumPlans(transfers), lambda: config, link, Mock())
 
-    def _sum(self, script, tiles, precision, machines, attach=None):
-        self._now += precision.count_bytes(*tiles[0][0]) / 1.25e6 * (machines > 1)
-        if script is not None:
-            self.bits.append(precision.bits)
-        return Sum([0])
+    def _probe(self, nbytes):
+        self._now += nbytes / 1.25e6
 
     def offer(self, *changes, ordinal=0):
         """Each machine makes the usual offer of the present step, with its changes."""
         self._group.labels = range(len(changes))
         usual = replace(OFFER, global_step=self._step, ordinal=ordinal, fraction=1 / len(changes))
-        statuses = [
-            Status(
-                label=machine,
-                machine=machine,
-                state="stepping",
-                gradients=replace(usual, **own),
-            )
-            for machine, own in enumerate(changes)
-        ]
         self.script = Mock(machine=0)
-        if statuses[0].gradients.is_early:
-            self._reducer.sum_early(self.state, statuses, self.script)
-        else:
+        while not self.script.proceed.called:
+            held = self._plan and HeldSum(self._plan.number, 1, self._plan.precision, self._plan.summands)
+            statuses = [
+                Status(label=machine, machine=machine, state="stepping", gradients=replace(usual, held=held, **own))
+                for machine, own in enumerate(changes)
+            ]
             self.state = self._reducer.run(self.state, statuses, self.script)
+            self._plan = self.script.method_calls[-1].args[0].plan
+        self.bits.append(held and held.precision.bits)
 
     def step(self, *changes):
         self._step += 1
@@ -72,20 +63,19 @@ class Machines:
 def test_gradients_of_different_parameters_with_equal_shapes_are_not_summed():
     machines = Machines()
     machines.step({}, {})
-    machines.step(EARLY, EARLY | {"positions": 1})
-    machines.offer({}, {"positions": 1})
-    assert len(machines.bits) == 1 and machines.state.all_reduce.obstacle.cause is Cause.UNEQUAL_PARAMETERS
+    machines.step({}, {"positions": 1})
+    assert machines.script.proceed.call_args.args[0].factor is None
+    assert machines.state.all_reduce.obstacle.cause is Cause.UNEQUAL_PARAMETERS
     with pytest.raises(Disagreement, match="train different parameters"):
         Machines("allreduce").step({}, {"positions": 1})
 
 
-@pytest.mark.parametrize(("scaler", "bits"), [(None, [4, 4, 32, 4]), (ScalerState(8.0, 0), [4, 4, 4])])
+@pytest.mark.parametrize(("scaler", "bits"), [(None, [4, 32, 4]), (ScalerState(8.0, 0), [4, 4, 4])])
 def test_gradients_that_are_not_finite_travel_exactly_unless_a_scaler_skips_them(scaler, bits):
     machines = Machines()
     usual = {"scaler": scaler}
     machines.step(usual, usual)
-    machines.step(EARLY, EARLY)
-    machines.offer(usual | SENT, usual | SENT | {"norm": math.inf})
+    machines.step(usual, usual | {"norm": math.inf})
     machines.step(usual, usual)
     assert machines.bits == bits
 

@@ -8,7 +8,8 @@ import sys
 
 from stretto.cli import main
 from stretto.joined import launcher
-from stretto.joined.machine.host_gradients import HostGradients
+from stretto.joined.machine import driver
+from stretto.joined.machine.transfers import Transfers
 from stretto.joined.protocol.policy import choice
 from stretto.joined.protocol.policy.values import LOCAL_STEPS, Candidate, DivisionDecision
 from stretto.joined.protocol.run_state import Cadence
@@ -22,7 +23,7 @@ def fail_and_recover(patch=setattr, rounds=CADENCES[0]):
     """A machine process then begins with 8 bits, has 4 after its first round and local steps after its second."""
     bits = iter([8, 4, LOCAL_STEPS])
     patch(choice, "choose", lambda _, allowed, __: DivisionDecision(candidate=Candidate(allowed.way, next(bits, 4))))
-    patch(HostGradients, "is_in_memory", False)
+    patch(driver, "Transfers", lambda group, memory, is_local: Transfers(group, memory, is_local=False))
     patch(
         cadence, "choose", lambda *_, fragments, **__: Cadence(rounds.interval) if fragments % rounds.parts else rounds
     )

@@ -113,9 +113,9 @@ def test_the_rest_of_a_dropped_body_is_not_written_to_its_memory(in_parts: bool)
     stream = written(5, 2, (torch.ones(40_000, dtype=torch.uint8),)) + written(6, 3, ())
     assert not list(feed(reader, stream[:20_000], repeat_cuts([])))
     before = parts.taken if in_parts else bytes(room)
-    reader.ignore_body(5)
+    reader.ignore_body(range(5))
     assert reader.missing
-    reader.ignore_body(6)
+    reader.ignore_body(range(6))
     assert [frame.tag for frame, _ in feed(reader, stream[20_000:], repeat_cuts([]))] == [2, 3]
     assert (parts.taken if in_parts else bytes(room)) == before
 

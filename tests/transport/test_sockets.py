@@ -64,7 +64,7 @@ def test_frames_that_are_encrypted_are_sent_although_their_exchange_is_dropped()
             connection.queue([memoryview(b"h"), memoryview(b"o" * size)], old)
         connection.flush()
         assert not old.write_done.called
-        connection.discard_frames(below=2)
+        connection.discard_frames(range(2))
         connection.queue([memoryview(b"new")], None)
         stream = open_stream(receiver)
         space = memoryview(bytearray(size))

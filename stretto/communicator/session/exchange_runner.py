@@ -13,7 +13,7 @@ from stretto.codecs import Identity
 from stretto.codecs.metered import CodecMeter
 from stretto.collectives import AllReduce, all_gather, broadcast, check_equal, first_proposal, measure
 from stretto.collectives.allreduce import keeps_mean_encoded
-from stretto.collectives.tile_sum import sum_tiles
+from stretto.collectives.probe import probe_all_reduce
 from stretto.communicator.session.bucket_codecs import BucketCodecs, DividedCodecs, RankInfo
 from stretto.communicator.session.interfaces import SessionContext
 from stretto.communicator.session.rounds import ExchangeRequest, Result, Round
@@ -140,9 +140,8 @@ class ExchangeRunner:
                 parts = torch.zeros_like(request.tensor)
                 await all_gather(link, request.tensor[: request.part].clone(), parts.split(request.part)[: link.size])
                 return parts
-            case "sum_tiles":
-                assert request.tiles is not None
-                return await sum_tiles(link, request.tensor, request.tiles, request.index)
+            case "probe":
+                await probe_all_reduce(link, request.part)
             case "measure_network":
                 self.set_network(await measure(link))
                 return torch.tensor([self.network.delay, self.network.rate], dtype=torch.float64)

@@ -54,6 +54,10 @@ class SessionContext(Protocol):
         """Drop the links of this world."""
         ...
 
+    def drop_exchanges(self, exchanges: range) -> None:
+        """Drop the links of these exchanges, and all that arrives for them in this world. The range may only grow."""
+        ...
+
     def disconnect_all(self) -> None:
         """Close all connections: the other members have gone on without this process."""
         ...

@@ -15,7 +15,6 @@ from torch import Tensor
 
 from stretto.communicator.session.bucket_codecs import BucketMean
 from stretto.errors import Disagreement
-from stretto.hooks.shared.tiles import TileBucket
 
 Operation: TypeAlias = Literal[
     "all_reduce",
@@ -23,7 +22,7 @@ Operation: TypeAlias = Literal[
     "check_equal",
     "choose_first",
     "gather",
-    "sum_tiles",
+    "probe",
     "measure_network",
     "set_network",
     "average_with_peers",
@@ -42,6 +41,7 @@ _STATE = _RESEND + 1
 _PEERS = 1 << 39
 """The first number of exchanges that belong to no round."""
 _PARTITIONS = 3 << 38
+_PLANS = 7 << 37
 _LAST = (1 << 40) - 1
 _ROUND_PERIOD, _CLOCK_PERIOD = _PEERS // NUMBERS_PER_ROUND, (_PARTITIONS - _PEERS) // NUMBERS_PER_ROUND
 """Numbers of rounds and of clocks repeat after this number; the exchanges that had them before ended long ago."""
@@ -65,13 +65,13 @@ class ExchangeRequest(msgspec.Struct, Generic[T], tag=True, frozen=True):
         subject: what ``check_equal`` compares, for its error message.
         required_to_join: an agent that joins later must have the same text.
         part: for ``gather``, the number of elements that each agent gives. Its own come first in the tensor.
+            For ``probe``, the bytes.
         round: the number of the round, which counts those that the training process did itself in shared memory.
         bucket: number of the bucket in its group.
         clock: for ``average_with_peers``, which belongs to no round: the same for all agents that take part. It comes
             after all rounds before ``round``.
         step_report: what this agent does in the round (:mod:`stretto.communicator.session.step_comparison`), sent with
             the first bucket. Either all agents send one or none does.
-        tiles: for ``sum_tiles``, what the tensor holds.
     """
 
     number: int
@@ -89,7 +89,6 @@ class ExchangeRequest(msgspec.Struct, Generic[T], tag=True, frozen=True):
     bucket: int = 0
     clock: int = 0
     step_report: bytes = b""
-    tiles: TileBucket | None = None
 
     def with_tensors(self, open_tensor: Callable[[T], Tensor]) -> ExchangeRequest[Tensor]:
         """Return the same request for the tensors at its locations."""
@@ -267,6 +266,16 @@ def finished_agents_number() -> int:
 def checkpoint_transfer_number() -> int:
     """Agents send their own states here to those that write checkpoints."""
     return _LAST - 5
+
+
+def revocation_number() -> int:
+    """Members of a plan for all-reduces tell each other here that it has ended."""
+    return _LAST - 6
+
+
+def plan_number(plan: int) -> int:
+    """The all-reduces that ranks make by one plan."""
+    return _PLANS + plan
 
 
 def placement_number() -> int:

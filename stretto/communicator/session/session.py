@@ -33,6 +33,7 @@ from stretto.communicator.session.bucket_codecs import RankInfo
 from stretto.communicator.session.checkpoint_transfer import CheckpointTransfer, TransferPlan
 from stretto.communicator.session.exchange_runner import ExchangeRunner, to_stretto_error
 from stretto.communicator.session.finished_agents import FinishedAgents
+from stretto.communicator.session.gradient_transfers import GradientTransfers
 from stretto.communicator.session.interfaces import SessionContext, TrainerCallbacks
 from stretto.communicator.session.interrupted_round import InterruptedRound, round_to_repeat
 from stretto.communicator.session.missed_calls import MissedCalls, TrainerPosition
@@ -92,6 +93,7 @@ class Session:
         self._step_comparison = StepComparison(context, self._on_disagreement)
         self._finished_agents = FinishedAgents(uid, context)
         self._missed_calls = MissedCalls(context, self._step_comparison)
+        self.gradient_transfers = GradientTransfers(context, lambda error: self.fail(to_stretto_error(error)))
         self._round_exchanges = RoundExchanges(
             context,
             trainer,
@@ -295,6 +297,7 @@ class Session:
         """An agent waits to join: stop before the next barrier, report that, and wait there for the next view."""
         self._agent_waiting_to_join = True
         self._context.announce_joining_agent()
+        self.gradient_transfers.revoke(self.latest_begun_round)  # (so that the ranks come to their machines)
 
     def freeze(self) -> Report:
         """End all exchanges of this world, and report what is finished.
@@ -384,6 +387,7 @@ class Session:
         else:
             self._exchange_runner.reset_codecs()
             self._join(view)
+        self.gradient_transfers.enter_view(view, self.latest_begun_round)
         self._context.event("view", **views.log_fields(view), rank=rank)
         self._resume()
         if self._shutdown is not None:
@@ -608,6 +612,7 @@ class Session:
         self._step_comparison.leave_world()
         self._missed_calls.leave_world()
         self._finished_agents.leave_world()
+        self.gradient_transfers.leave_world()
         self._state_transfer.leave_world()
         self._checkpoint_transfer.leave_world()
         self._peer_averager.leave_world()

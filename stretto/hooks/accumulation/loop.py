@@ -17,7 +17,7 @@ from ..data.rank_data import RankData
 from ..intercept import points
 from ..intercept.patch import Function
 from ..intercept.tensors import GradientReads
-from ..script.gradients.tiled import parameters_of
+from ..script.gradients.parameters import parameters_of
 from ..script.rank import Rank
 from ..settings import Settings
 from ..shared.features import Feature

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from ..calls.parking import can_park
 from ..intercept.patch import Function, assigned
-from ..script.gradients.tiled import are_zero, parameters_of
+from ..script.gradients.parameters import are_zero, parameters_of
 from ..script.rank import Rank
 from ..shared.reasons import Cause, because
 from ..step.controller import StepController

@@ -28,12 +28,12 @@ class Fill(NamedTuple):
     @property
     def sources(self) -> tuple[int, ...]:
         """For each row of the batch, that of the slice."""
-        return tuple(row * self.own // self.size for row in range(self.size))
+        return _find_rows(self)[0]
 
     @property
     def firsts(self) -> tuple[int, ...]:
         """For each row of the slice, its first one in the batch."""
-        return tuple(-(-row * self.size // self.own) for row in range(self.own))
+        return _find_rows(self)[1]
 
     @property
     def fraction(self) -> float:
@@ -87,8 +87,7 @@ class Rows(NamedTuple):
 
     def are_repeated(self, x: Any, fill: Fill) -> bool:
         """Return whether :meth:`cut` would lose nothing. That waits for the device."""
-        firsts = fill.firsts
-        originals = tuple(firsts[row] for row in fill.sources)
+        originals = _find_rows(fill)[2]
         if not self.ndim:
             return all(_are_equal(x[row], x[first]) for row, first in enumerate(originals) if row != first)
         x = x.detach().unflatten(self.dim, (self.outer, fill.size, self.inner)).movedim(self.dim + 1, 0)
@@ -102,6 +101,14 @@ def count_items(x: Any) -> int | None:
     """Return the length of a plain list, a plain tuple or an array of NumPy."""
     is_array = hasattr(x, "__array_interface__") and getattr(x, "ndim", 0) > 0
     return len(x) if type(x) in (list, tuple) or is_array else None
+
+
+@lru_cache(64)
+def _find_rows(fill: Fill) -> tuple[tuple[int, ...], ...]:
+    """Return its sources, its firsts, and for each row of the batch the first one that equals it."""
+    sources = tuple(row * fill.own // fill.size for row in range(fill.size))
+    firsts = tuple(-(-row * fill.size // fill.own) for row in range(fill.own))
+    return sources, firsts, tuple(firsts[row] for row in sources)
 
 
 def _index(x: Tensor, dim: int, index: Tensor | slice) -> Tensor:

@@ -25,7 +25,7 @@ from ..data.random_streams import is_main_thread
 from ..data.sources import sampler_of
 from ..intercept import points
 from ..intercept.patch import replace
-from ..script.gradients.tiled import parameters_of
+from ..script.gradients.parameters import parameters_of
 from ..shared.errors import UsageError
 from ..shared.features import Feature
 from ..shared.reasons import Cause, because

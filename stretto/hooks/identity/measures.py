@@ -20,7 +20,7 @@ from ..data.rank_data import RankData
 from ..intercept.patch import Function
 from ..resuming.samples import take_samples
 from ..script.gradients.backward import BackwardPasses
-from ..script.gradients.tiled import parameters_of
+from ..script.gradients.parameters import parameters_of
 from ..shared.devices import accelerator_in_use
 from ..shared.parts import local_part
 from ..shared.torch_internals import without_modes

@@ -1,7 +1,4 @@
-"""The messages by which the ranks of a script get the gradients of a whole shared step.
-
-A rank sends :class:`Gradients` after a backward pass, and follows orders until it gets :class:`Proceed`.
-"""
+"""The messages about the gradients of a shared step. :mod:`~stretto.hooks.script.gradients.sums` has their order."""
 
 from __future__ import annotations
 
@@ -9,7 +6,7 @@ from dataclasses import dataclass
 
 from ..encoding import Message
 from ..shared.reasons import Reason
-from ..shared.tiles import Precision, TileLayout
+from ..shared.tiles import EXACT, Precision
 
 
 @dataclass(frozen=True)
@@ -22,12 +19,87 @@ class ScalerState(Message):
 
 
 @dataclass(frozen=True)
-class Grant(Message):
-    """The permission to write the next gradients unasked (``script/link/grants.py``). It names the last sum."""
+class GradientSizes(Message):
+    """A checksum of the shapes of a rank's gradients, and their bytes with each precision."""
 
-    global_step: int
-    ordinal: int
-    machines: frozenset[int]
+    shapes: int
+    exact: int
+    int8: int
+    int4: int
+
+    @property
+    def by_bits(self) -> dict[int, int]:
+        return {EXACT: self.exact, 8: self.int8, 4: self.int4}
+
+
+@dataclass(frozen=True)
+class Routine(Message):
+    """What ranks need to judge an all-reduce themselves. ``AllReduceState`` explains the last three.
+
+    Attributes:
+        senior: the machine whose seed counts.
+    """
+
+    senior: int
+    all_reduces: int
+    usual_norm: float
+    late_sums: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class SumPlan(Message):
+    """How some machines all-reduce, until one of them revokes it.
+
+    Attributes:
+        number: that of the communicators' round in which the machines have agreed on it.
+        machines, labels: the members. This machine is at ``position``.
+        summands: the machines whose gradients count. The others add zeros.
+        sizes, positions, order: which gradients it is for, and in which order they travel; see :class:`Gradients`.
+        places: for each rank that sums, its range of the shared memory. Any further ranks read from the first one.
+        routine: None if the machine processes want to see each all-reduce.
+    """
+
+    number: int
+    machines: tuple[int, ...]
+    labels: tuple[int, ...]
+    position: int
+    summands: frozenset[int]
+    precision: Precision
+    sizes: GradientSizes
+    positions: int
+    order: tuple[int, ...]
+    places: tuple[tuple[int, int], ...]
+    routine: Routine | None = None
+
+    def sends(self, rank: int) -> bool:
+        """Return whether this rank needs the communicator."""
+        return len(self.labels) > 1 and rank < len(self.places)
+
+
+@dataclass(frozen=True)
+class HeldSum(Message):
+    """The result of the all-reduce with this ``number`` in its ``plan``, which a rank has not applied yet."""
+
+    plan: int
+    number: int
+    precision: Precision
+    summands: frozenset[int]
+
+
+@dataclass(frozen=True)
+class AppliedSums(Message):
+    """The ``count`` all-reduces of a ``plan`` that a rank has applied unasked.
+
+    Attributes:
+        step, steps, late, usual_norm: what ``AllReduceState`` has after the last one.
+    """
+
+    plan: int = 0
+    count: int = 0
+    step: int = 0
+    steps: int = 1
+    late: int = 0
+    usual_norm: float = 0.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,16 +109,17 @@ class Gradients(Message):
     Attributes:
         global_step, ordinal: the number of the step, and of the all-reduce within that step.
         all_reduces: how many all-reduces its latest steps usually had.
-        tiles, is_double: what the rank would write. A machine has tiles for each of its ranks, unless they are equal.
+        sizes, is_double: what the rank would write. A machine has sizes for each of its ranks, unless they are equal.
+        order: the numbers of the parameters, as a backward pass has finished them; empty if it has watched none.
         orthogonalizes: whether one of its optimizers does that to the gradients, as Muon does.
-        positions: a checksum of which of the optimizers' parameters these are. Layers of one shape have equal tiles.
+        positions: a checksum of which of the optimizers' parameters these are. Layers of one shape have equal sizes.
         origin: in its first all-reduce, a checksum of the shape of its steps, and ``sketch_weights()``.
         content: a checksum of its gradients, if the machine has several ranks.
         fraction, tokens, micro_batches, count, can_recompute, checks: see ``Contribution`` in ``step/values.py``.
         norm: that of its unscaled gradients, as a mean over its own samples or tokens.
         scaler: None without a ``GradScaler``. The rank writes unscaled gradients.
         loss: its summand of the step's loss.
-        seconds: how long it has computed since the last exchange. An early offer expects as long as the last one.
+        seconds: how long it has computed since the last exchange.
         deviation: why it does not train as it does alone.
         inputs: from a plain loop now and then, a number for each micro-batch, on which all machines must agree.
         noise_source: with ``inputs``, the model of its GPU if the loop draws there. Other models draw other numbers.
@@ -56,10 +129,9 @@ class Gradients(Message):
         can_go_alone: whether it has computed all of its first step, with the script's own random numbers.
         rates, factors: with slices, its learning rates, and the factors in its loss that do not follow the size of
             the slice. None stands for one that does. The machines must agree on both.
-        is_early: whether the last backward pass has only begun. The rank writes each bucket once it is finished, reads
-            nothing, and makes another offer afterward.
-        is_sent: in that second offer, whether its gradients are still those that it has written.
-        grant: with which it has already written these gradients.
+        is_sent: whether most of its buckets have left during the backward pass.
+        has_news: whether the machine processes must see this offer.
+        held: the sum that it has of these very gradients.
     """
 
     rank: int = 0
@@ -67,7 +139,8 @@ class Gradients(Message):
     global_step: int
     ordinal: int = 0
     all_reduces: int = 1
-    tiles: tuple[TileLayout, ...]
+    sizes: tuple[GradientSizes, ...]
+    order: tuple[int, ...] = ()
     is_double: bool = False
     orthogonalizes: bool = False
     positions: int = 0
@@ -92,32 +165,21 @@ class Gradients(Message):
     can_go_alone: bool = False
     rates: tuple[float, ...] = ()
     factors: tuple[float | None, ...] = ()
-    is_early: bool = False
     is_sent: bool = False
-    grant: Grant | None = None
+    has_news: bool = False
+    held: HeldSum | None = None
 
 
 @dataclass(frozen=True)
-class WriteGradients(Message):
-    """Encode one bucket. The first bucket begins at this offset of the shared memory."""
+class StartSum(Message):
+    """Make the all-reduce with this plan. A rank that sends gets a socket to the communicator after this message."""
 
-    offset: int
-    precision: Precision
-    bucket: int
+    plan: SumPlan
 
 
 @dataclass(frozen=True)
-class ReadGradients(Message):
-    """Overwrite the gradients with the buckets at this offset, times a factor.
-
-    If there are ``summands``, take the sum of their exact buckets instead. Each is the descriptor of a memory, and an
-    offset. The descriptors follow this message on the socket, since a rank in a container cannot open them by a path.
-    """
-
-    offset: int
-    precision: Precision
-    factor: float
-    summands: tuple[tuple[int, int], ...] = ()
+class ApplySum(Message):
+    """Apply the held sum as an ordinary one."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -133,8 +195,8 @@ class Proceed(Message):
         scaler: the state that all scalers adopt. The result is scaled by it.
         seed: for the random numbers of the optimizers, if the gradients are reduced.
         needs_sync: stop at a sync point after this step.
-        factor: in a granted step, first overwrite the gradients with the sum of the last summands, times this.
-        grant: for the next offer.
+        factor: if given, first overwrite the gradients with the held sum, times this.
+        plan: for the next all-reduce.
     """
 
     is_reduced: bool = True
@@ -146,4 +208,4 @@ class Proceed(Message):
     seed: int | None = None
     needs_sync: bool = False
     factor: float | None = None
-    grant: Grant | None = None
+    plan: SumPlan | None = None

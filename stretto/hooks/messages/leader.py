@@ -58,6 +58,7 @@ class Briefing(Message):
         offsets: by topic, those of the later trainings that have begun.
         history_step: in a resume, the step of the saved state, if its history has what a checkpoint lacks.
         is_alone, is_undivided: see :class:`~stretto.hooks.step.training.ScriptTraining`. They count only at the start.
+        sum_plan: the number with which its plan for all-reduces goes on; 0 if it does not.
     """
 
     leads: bool = True
@@ -68,6 +69,7 @@ class Briefing(Message):
     history_step: int | None = None
     is_alone: bool = False
     is_undivided: bool = False
+    sum_plan: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -14,7 +14,7 @@ from ..encoding import Message
 from ..shared.assignments import Assignment
 from ..shared.reasons import Reason
 from .data import DataOrder, DataState, Shortfall
-from .gradients import Proceed, ReadGradients, WriteGradients
+from .gradients import ApplySum, Proceed, StartSum
 from .leader import Briefing, Interrupt, RecordPiece, TrainingHistory
 
 HEADER_BYTES: Final = 4096
@@ -32,8 +32,8 @@ EVALUATION: Final = 5
 """See :mod:`~stretto.hooks.shared.evaluations`."""
 HAS_FALSE_PAST: Final = 6
 """Whether the script has fast-forwarded, and has not got all that it knew before."""
-AWAITED_SUM: Final = 7
-"""The number of the all-reduce whose result the rank has yet to read. Other copies on its host look here."""
+APPLIED_SUMS: Final = 7
+"""See :mod:`~stretto.hooks.messages.applied_sums`, which also has the numbers from 32 to 47."""
 # Two numbers that the machine process or any rank may set: whether a save is wanted now, and whether it is the last.
 IS_SAVE_WANTED: Final = 8
 IS_LAST_SAVE: Final = 9
@@ -47,6 +47,9 @@ ENDS_BY_DEFAULT: Final = 13
 """Whether the script has no handler of its own for SIGTERM."""
 IS_COPY_WANTED: Final = 14
 """Whether the machine process wants the state after this step for a regular save."""
+# Two numbers: the seconds for which a rank has waited for its all-reduce, and those of its computing before that.
+SUM_SECONDS: Final = 15
+COMPUTING_SECONDS: Final = 16
 CHECKSUMS: Final = range(128, HEADER_BYTES // 8)
 """A number for each rank: the checksum of the model with which it has ended, or 0."""
 
@@ -382,8 +385,8 @@ Order: TypeAlias = (
     | ReadState
     | RestoreStatistics
     | ListOptimizerState
-    | WriteGradients
-    | ReadGradients
+    | StartSum
+    | ApplySum
     | Resume
     | Proceed
     | Refuse

@@ -9,7 +9,7 @@ from weakref import WeakValueDictionary
 import torch
 from torch import Tensor
 
-from ..script.gradients.tiled import parameters_of
+from ..script.gradients.parameters import parameters_of
 from ..script.rank import Rank
 from ..shared.parts import local_part
 from ..shared.torch_internals import has_storage, list_overflow_flags

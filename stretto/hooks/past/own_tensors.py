@@ -11,7 +11,7 @@ from torch import Tensor
 
 from ..calls.trees import list_tensors
 from ..resuming.variables import Variables
-from ..script.gradients.tiled import parameters_of
+from ..script.gradients.parameters import parameters_of
 from ..script.history.verdict import LOST_TENSOR
 from ..script.model.modules import Modules
 from ..script.rank import Rank

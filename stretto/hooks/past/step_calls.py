@@ -16,7 +16,7 @@ from ..calls.trees import leaves
 from ..data.loop_draws import LoopDraws
 from ..intercept import points
 from ..intercept.patch import Function, skip
-from ..script.gradients.tiled import parameters_of
+from ..script.gradients.parameters import parameters_of
 from ..script.history.verdict import LOST_TENSOR
 from ..script.rank import Rank
 from ..shared.features import Feature

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from ..files.processes import CommandProcess
-from ..script.gradients.tiled import parameters_of
+from ..script.gradients.parameters import parameters_of
 from ..script.model.modules import Contents, Modules
 from ..script.rank import Rank
 from ..shared import attachments

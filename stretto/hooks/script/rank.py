@@ -28,7 +28,7 @@ from ..shared.unrecorded import unrecorded
 from ..step.optimizer_calls import ParameterSet
 from ..step.values import EpochProgress
 from .gradients.backward import BackwardPasses
-from .gradients.exchange import GradientExchange, load_kernels
+from .gradients.exchange import GradientExchange
 from .gradients.losses import StepLosses
 from .gradients.overflows import Overflows
 from .gradients.pairs import BatchPairs
@@ -103,9 +103,8 @@ class Rank:
         self._by_hand = UpdatesByHand()
         self._inner_optimizers = InnerOptimizers()
         self.side_effects = SideEffects(modules, self._optimizers, data.controller)
-        self._kernels = load_kernels(settings.kernels)
         self.gradients = GradientExchange(
-            data, self._optimizers, self.overflows, self.clock, self._connect, self._kernels
+            data, self._optimizers, self.overflows, self.clock, self._connect, lambda: self.leader.sum_plan
         )
         self._pairs = BatchPairs(data, self.gradients)
         self._randomness = OptimizerRandomness(data.streams, lambda: self.gradients.seed)
@@ -373,7 +372,7 @@ class Rank:
         seen = self._controller.counter.global_step + self._empty_steps
         self._has_loaded_state = counted > seen or (seen == 0 and any(optimizer.state.values()))
         self._controller.counter.begin_training(loaded_steps=counted if counted > seen else None)
-        self._model = RankModel(self._modules, self._connect(), self._kernels, self.own_state.tensors)
+        self._model = RankModel(self._modules, self._connect(), self.own_state.tensors)
         self.own_state.list_module_tensors = partial(self._model.list_untrained, self._optimizers)
         if self._connect().ranks == 1:  # (of several ranks, usually only one saves)
             self.saves = UnannouncedSaves(
@@ -575,6 +574,7 @@ class Rank:
             if self._controller.syncs.needs_full_sync:
                 self.own_state.check_files()
             self._data.before_sync()
+            self.gradients.before_sync()
             arrival = self._describe(is_in_step=not before_save)
             needs_mirrors = arrival.needs_full_sync and len(self._optimizers) > 1
             mirrors = keeping_mirrors(self._modules, model.tensors.living.values()) if needs_mirrors else nullcontext()

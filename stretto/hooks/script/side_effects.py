@@ -13,7 +13,7 @@ from ..shared.parts import fingerprint
 from ..shared.reasons import Cause, because
 from ..shared.unrecorded import unrecorded
 from ..step.controller import StepController
-from .gradients.tiled import parameters_of
+from .gradients.parameters import parameters_of
 from .model.modules import Modules
 
 _LONGEST_PAUSE: Final = 64

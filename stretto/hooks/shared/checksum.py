@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from array import array
-from collections.abc import Sequence
-from ctypes import CDLL, c_char, c_int64, c_void_p
+from ctypes import c_char
 from functools import cache
 from hashlib import shake_128
 from typing import Final
@@ -63,20 +62,17 @@ def _sum_rows_with_numpy(words: Tensor) -> list[int]:
 class Checksums:
     """Collects checksums, and waits for each device only once, when they are read.
 
-    A CPU takes the compiled ``core/kernels.c``, or else a CRC. Both are several times as fast there as the arithmetic
-    of a GPU, and give other bits.
+    A CPU takes a CRC, which is faster there than the arithmetic of a GPU, and gives other bits.
     """
 
-    def __init__(self, kernels: CDLL | None = None) -> None:
-        self._kernels = kernels
+    def __init__(self) -> None:
         self._found: list[int | Tensor] = []
 
-    def add(self, tensors: Sequence[Tensor]) -> None:
-        """Add one checksum, which depends on each element of these tensors. They are on one device."""
-        if all(type(x) is Tensor and x.is_cpu for x in tensors):
-            self._found.append(_hash_on_cpu(tensors, self._kernels))
+    def add(self, x: Tensor) -> None:
+        if type(x) is Tensor and x.is_cpu:
+            dense = x.contiguous()
+            self._found.append(crc32((c_char * dense.nbytes).from_address(dense.data_ptr())))
             return
-        x = torch.cat([x.reshape(-1) for x in tensors]) if len(tensors) > 1 else tensors[0]
         if inner_tensors(x) or not x.numel():
             self._found.append(checksum(x))
             return
@@ -85,23 +81,10 @@ class Checksums:
             sums = _sum_rows(sums.view(torch.int32))
         self._found.append(sums)
 
-    def append(self, found: int) -> None:
-        self._found.append(found)
-
     def read(self) -> list[int]:
         on_devices = [x for x in self._found if isinstance(x, Tensor)]
         numbers = iter(torch.cat([x.to(on_devices[0].device) for x in on_devices]).tolist() if on_devices else ())
         return [next(numbers) if isinstance(x, Tensor) else x for x in self._found]
-
-
-def _hash_on_cpu(vectors: Sequence[Tensor], kernels: CDLL | None) -> int:
-    total = 0
-    for dense in (x.contiguous() for x in vectors if x.numel()):
-        if kernels is not None and not (dense.nbytes % 4 or dense.data_ptr() % 4):
-            total = kernels.hash_words(c_void_p(dense.data_ptr()), c_int64(dense.nbytes // 4), c_int64(total))
-        else:
-            total = crc32((c_char * dense.nbytes).from_address(dense.data_ptr()), total)
-    return total
 
 
 def inner_tensors(x: Tensor) -> dict[str, Tensor]:

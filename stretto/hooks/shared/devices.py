@@ -28,9 +28,17 @@ def accelerator_in_use() -> str | None:
 
 
 def wait_for(device: torch.device) -> None:
-    """Wait for the work in the current stream of an accelerator."""
+    """Sleep until the work in the current stream of an accelerator is done."""
     module = torch.get_device_module(device)
-    (module.current_stream(device) if hasattr(module, "current_stream") else module).synchronize()
+    (_record_event(device) if hasattr(module, "current_stream") else module).synchronize()
+
+
+def _record_event(device: torch.device) -> Any:
+    """Return an event after the work in the current stream. Unless it is blocking, CUDA spins while it waits."""
+    module = torch.get_device_module(device)
+    event = module.Event(blocking=True) if device.type == "cuda" else module.Event()
+    event.record(module.current_stream(device))
+    return event
 
 
 class DeviceLag:
@@ -44,10 +52,9 @@ class DeviceLag:
 
     def end_step(self, device: torch.device | None) -> None:
         earlier, self._end_of_last_step = self._end_of_last_step, None
-        if device is not None and device.type not in ("cpu", "meta"):
-            module = torch.get_device_module(device)
-            if hasattr(module, "current_stream"):
-                self._end_of_last_step = module.current_stream(device).record_event()
+        is_accelerator = device is not None and device.type not in ("cpu", "meta")
+        if device is not None and is_accelerator and hasattr(torch.get_device_module(device), "current_stream"):
+            self._end_of_last_step = _record_event(device)
         if earlier is not None:
             earlier.synchronize()
 
@@ -66,7 +73,12 @@ class SideStreams:
 
     def record_events(self) -> list[Any]:
         """Return an event for each device, which follows the work in this thread's current stream."""
-        return [torch.get_device_module(device).current_stream(device).record_event() for device in self._devices]
+        return [*map(_record_event, self._devices)]
+
+    def wait(self) -> None:
+        """Sleep until the work in this thread's current streams is done."""
+        for device in self._devices:
+            wait_for(device)
 
     @contextmanager
     def after(self, events: Sequence[Any]) -> Iterator[None]:

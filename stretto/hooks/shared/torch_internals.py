@@ -232,6 +232,20 @@ def multiply_all(tensors: list[Tensor], factor: float) -> None:
         torch._foreach_mul_(tensors, factor)
 
 
+def copy_all(targets: list[Tensor], sources: list[Tensor]) -> None:
+    """Copy with few kernels. One tensor with other strides would give each tensor of its list a kernel on a GPU."""
+    if targets and not targets[0].is_cpu:
+        lists: dict[object, tuple[list[Tensor], list[Tensor]]] = {}
+        for target, source in zip(targets, sources, strict=True):
+            alike = lists.setdefault((target.stride() == source.stride(), target.dtype, source.dtype), ([], []))
+            alike[0].append(target)
+            alike[1].append(source)
+        for alike in lists.values():
+            torch._foreach_copy_(*alike)
+    elif targets:
+        torch._foreach_copy_(targets, sources)
+
+
 def innermost_dispatch_mode() -> object:
     """Return the ``TorchDispatchMode`` that this thread has entered last, or None."""
     return _python_dispatch._get_current_dispatch_mode()

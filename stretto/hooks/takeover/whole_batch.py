@@ -18,7 +18,7 @@ from ..data.rank_data import RankData
 from ..filling.loop import Filling
 from ..intercept import points
 from ..intercept.patch import Function
-from ..script.gradients.tiled import are_zero, parameters_of
+from ..script.gradients.parameters import are_zero, parameters_of
 from ..script.rank import Rank
 from ..shared.features import Feature
 from ..shared.generator_states import list_generator_owners

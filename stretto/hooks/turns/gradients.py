@@ -16,7 +16,7 @@ from ..calls.parking import can_park, copy_to_host
 from ..intercept import points
 from ..intercept.patch import Function
 from ..intercept.tensors import peek_gradient
-from ..script.gradients.tiled import parameters_of
+from ..script.gradients.parameters import parameters_of
 from ..script.rank import Rank
 from ..shared.devices import wait_for
 from ..shared.features import Feature

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from ..script.gradients.tiled import parameters_of
+from ..script.gradients.parameters import parameters_of
 from ..script.rank import Rank
 from ..shared.torch_internals import count_writes
 from ..step.controller import StepController

@@ -25,6 +25,7 @@ from stretto.errors import ScriptFailed, StrettoError, UsageError
 from stretto.hooks.files.undo_log import ARCHIVE, walk_files
 from stretto.hooks.messages.gradients import Gradients, Proceed
 from stretto.hooks.messages.leader import EVALUATING, SAVING, Answer, Briefing
+from stretto.hooks.messages.offers import find_denominator
 from stretto.hooks.messages.rounds import Resume
 from stretto.hooks.shared.assignments import Assignment
 from stretto.joined.forecast.profile import DRY_RUN_MACHINES, GradientProfile, Pause, ScriptProfile, SliceProfile
@@ -36,7 +37,6 @@ from stretto.joined.protocol.divisions import settle_division
 from stretto.joined.protocol.policy.candidates import count_steps_in_epoch
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.status import Participant, Report
-from stretto.joined.protocol.sync.contributions import find_denominator
 from stretto.joined.protocol.sync.link_monitor import count_bytes
 
 _WARM_UP_STEPS: Final = 4
@@ -171,11 +171,8 @@ class _DryRun:
 
     def _answer(self, offer: Gradients) -> None:
         """The script keeps its own gradients, as after an all-reduce of one machine."""
-        if offer.is_early:
-            self._script.proceed(Proceed(is_reduced=False))
-        else:
-            self._offers[offer.global_step] = offer
-            self._script.proceed(Proceed(loss=offer.loss / find_denominator({0: offer})))
+        self._offers[offer.global_step] = offer
+        self._script.proceed(Proceed(loss=offer.loss / find_denominator({0: offer})))
 
     def _describe_gradients(self) -> GradientProfile | None:
         if not (offers := list(self._offers.values())):

@@ -7,7 +7,7 @@ It has two parts. :class:`AgentCollectives` holds no model, and is all that an a
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import count
 from typing import Any, Final
 
@@ -20,7 +20,6 @@ from stretto.collectives.measure_network import round_network
 from stretto.core import Network, Strategy
 from stretto.core.devices import accelerator_in_use
 from stretto.core.storages import byte_view
-from stretto.hooks.shared.tiles import TileBucket
 from stretto.joined.protocol.gathering import CutOff
 from stretto.joined.protocol.ports import Exchange
 from stretto.launch.environment import read_identity
@@ -31,7 +30,7 @@ from stretto.training.peers import MAX_BYTES
 
 # The names of the collective operations in error messages
 _ROUND: Final = "a round of stretto join"
-_GRADIENTS: Final = "the gradients of stretto join"
+_PROBE: Final = "a probe of the link"
 _STATE: Final = "the first weights of stretto join"
 
 _WITHOUT_WEIGHTS: Final = "local_sgd(1)"
@@ -119,19 +118,26 @@ class AgentCollectives:
         found = {int.from_bytes(raw[:_LABEL_BYTES]): raw[_LABEL_BYTES:] for raw in (x.numpy().tobytes() for x in parts)}
         return {label: found[label] for label in self.labels}
 
+    @property
+    def last_round(self) -> int:
+        """The number of the communicators' latest round. Each collective operation has one or more."""
+        return self._agent.loop.communicator.last_round
+
     def map_memory(self, file: int, nbytes: int) -> Tensor:
-        """Return the bytes of an open file, as memory for :meth:`sum_buckets`."""
-        return self._agent.loop.peers_for(_GRADIENTS).map_memory(file, nbytes)
+        """Return the bytes of an open file, as memory for :meth:`open_port`."""
+        return self._agent.loop.communicator.map_memory(file, nbytes)
 
-    def sum_buckets(
-        self, buckets: Iterable[tuple[TileBucket, Tensor]], count: int, vote: Callable[[], bytes]
-    ) -> list[bytes]:
-        """Sum ``count`` buckets over all machines in place, each as soon as it is yielded.
+    def open_port(self, rank: int, memory: Tensor, *, is_local: bool) -> Any:
+        """Return the socket on which this rank has the communicator move the bytes of ``memory``."""
+        return self._agent.loop.communicator.open_port(rank, memory, is_local=is_local)
 
-        Returns:
-            Each machine's ``vote()`` after its last bucket; zeros if it is not in the sums. Votes have one length.
-        """
-        return self._agent.loop.peers_for(_GRADIENTS).sum_tiles(buckets, count, vote, _GRADIENTS)
+    def revoke_plan(self, plan: int, labels: Sequence[int]) -> None:
+        self._agent.loop.communicator.revoke_plan(plan, labels)
+
+    def probe(self, nbytes: int) -> None:
+        """Move as many bytes as an all-reduce of this size does."""
+        communicator = self._agent.loop.communicator
+        communicator.run_round("probe", communicator.scratch[:1], _PROBE, part=nbytes)
 
     def note_link(self, delay: float, rate: float) -> None:
         """Call this after a probe of the link, so that the library need not fill the link again to measure it."""

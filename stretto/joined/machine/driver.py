@@ -12,11 +12,10 @@ from stretto.joined.launch import Launch
 from stretto.joined.machine.adapter import Connection
 from stretto.joined.machine.disk import ThisDisk
 from stretto.joined.machine.disk_tensors import DiskTensors
-from stretto.joined.machine.gradients import GradientBuffer
 from stretto.joined.machine.host import ThisHost
-from stretto.joined.machine.host_gradients import HostGradients
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.model import Model
+from stretto.joined.machine.transfers import Transfers
 from stretto.joined.protocol.machine import Machine
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.launch.roles import RoleFile
@@ -35,9 +34,7 @@ def make_machine(connection: Connection, launch: Launch, gpu: torch.device | Non
     model = Model(connection.make_collectives(), connection.make_weight_exchange(gpu), memory, host, config, on_disk)
     group = connection.make_collectives()
     disk = ThisDisk(launch, host, group, model, memory, on_disk)
-    network = GradientBuffer(group, memory)
-    gradients = network if launch.gpus is None else HostGradients(connection.make_collectives(), memory, network)
-    machine = Machine(host, group, gradients, model, disk)
+    machine = Machine(host, group, Transfers(group, memory, is_local=launch.gpus is not None), model, disk)
     try:
         machine.enter()
     except StrettoError:

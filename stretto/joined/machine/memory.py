@@ -15,8 +15,12 @@ from torch import Tensor
 from stretto.core.allocator import discard_pages
 from stretto.core.linux import memory_file
 from stretto.core.storages import own_storage
+from stretto.hooks.messages import applied_sums
+from stretto.hooks.messages.gradients import AppliedSums
 from stretto.hooks.messages.rounds import (
+    APPLIED_SUMS,
     CHECKSUMS,
+    COMPUTING_SECONDS,
     ENDS_BY_DEFAULT,
     EVALUATION,
     HAS_FALSE_PAST,
@@ -31,6 +35,7 @@ from stretto.hooks.messages.rounds import (
     IS_UNFINISHED,
     LAST_SAVES,
     STEPS,
+    SUM_SECONDS,
     SYNC_STEP,
 )
 from stretto.hooks.shared import evaluations
@@ -80,6 +85,15 @@ class SharedMemory:
     def has_false_past(self) -> bool:
         return bool(self._header[HAS_FALSE_PAST])
 
+    @property
+    def applied_sums(self) -> AppliedSums | None:
+        return applied_sums.read(self._header)
+
+    @property
+    def sum_wait(self) -> tuple[float, float] | None:
+        waited = self._header[SUM_SECONDS]
+        return (float(waited), float(self._header[COMPUTING_SECONDS])) if waited else None
+
     def wish_for_copy(self) -> None:
         self._header[IS_COPY_WANTED] = 1
 
@@ -112,7 +126,7 @@ class SharedMemory:
     def reset_flags(self) -> None:
         """Call it before each start of the command."""
         signals = (IS_COPY_WANTED, IS_SAVE_WANTED, IS_LAST_SAVE, SYNC_STEP, IS_ENDING, ENDS_BY_DEFAULT)
-        for index in (IS_UNFINISHED, HAS_FALSE_PAST, *signals):
+        for index in (IS_UNFINISHED, HAS_FALSE_PAST, APPLIED_SUMS, SUM_SECONDS, *signals):
             self._header[index] = 0
 
     def set_fetching(self, is_fetching: bool) -> None:

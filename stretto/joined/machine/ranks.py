@@ -9,18 +9,19 @@ import struct
 import threading
 import time
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from multiprocessing.connection import Connection, wait
-from typing import Final, TypeVar
+from typing import Final, TypeAlias, TypeVar
 
 from stretto.errors import UsageError
 from stretto.hooks.encoding import decode, encode
-from stretto.hooks.messages.gradients import Gradients, Proceed, ReadGradients
+from stretto.hooks.messages.gradients import ApplySum, Gradients, Proceed, StartSum
 from stretto.hooks.messages.leader import Answer, Interrupt, Question
 from stretto.hooks.messages.rounds import Arrival, Order, Proposal, Refuse, Resume
 
+Release: TypeAlias = Resume | Proceed | StartSum | ApplySum | Interrupt
 T = TypeVar("T", Arrival, Gradients)
 _PATIENCE: Final = 600.0
 """Seconds that the first rank at a sync point waits for the last one. They have just averaged their gradients."""
@@ -118,7 +119,8 @@ class Ranks:
         while self._questions and self.question is None and time.monotonic() - self._asked_at > _QUESTION_SECONDS:
             _send(self._questions.popitem()[0], Refuse("other ranks have not asked"))
         is_complete = self.arrivals or self.gradients
-        if self._arrivals and not is_complete and time.monotonic() - self._first_arrived_at > _PATIENCE:
+        is_summing = any(isinstance(x, Gradients) and x.held for x in self._arrivals.values())  # (for any time)
+        if self._arrivals and not (is_complete or is_summing) and time.monotonic() - self._first_arrived_at > _PATIENCE:
             first = next(iter(self._arrivals.values()))
             missing = min(rank for rank in range(first.ranks) if type(self._arrivals.get(rank)) is not type(first))
             raise UsageError(
@@ -220,11 +222,11 @@ class Ranks:
             self._drop(connection)
         return True
 
-    def release(self, order: Resume | Proceed | Interrupt) -> None:
-        """End the sync point."""
+    def release(self, order: Release, ports: Sequence[socket.socket] = ()) -> None:
+        """End the sync point. Each of the first ranks also gets one of the ``ports``."""
         for connection, rank in self._connections.items():
             if rank in self._arrivals:
-                _send(connection, order)
+                _send(connection, order, ports[rank : rank + 1])
         self._arrivals.clear()
 
     def close(self) -> None:
@@ -241,10 +243,9 @@ class Ranks:
             os.close(self._lifelines.pop())
 
 
-def _send(connection: Connection, order: Order | Proposal | Answer) -> None:
+def _send(connection: Connection, order: Order | Proposal | Answer, ports: Sequence[socket.socket] = ()) -> None:
     with suppress(OSError):  # (the rank has ended, which the next read shows)
         connection.send_bytes(encode(order))
-        if isinstance(order, ReadGradients):
-            for file, _ in order.summands:
-                with socket.socket(fileno=os.dup(connection.fileno())) as sock:
-                    socket.send_fds(sock, [b"m"], [file])
+        for port in ports:
+            with socket.socket(fileno=os.dup(connection.fileno())) as sock:
+                socket.send_fds(sock, [b"m"], [port.fileno()])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 import signal
+import socket
 import statistics
 import time
 from collections import deque
@@ -14,12 +15,12 @@ from pathlib import Path
 from typing import Final
 from zlib import crc32
 
-from stretto.core import native, user_messages
+from stretto.core import user_messages
 from stretto.core.logging import logger
 from stretto.errors import UsageError
 from stretto.hooks.encoding import decode
 from stretto.hooks.files.first_start import read_new_files
-from stretto.hooks.messages.gradients import Gradients, Proceed, ReadGradients, WriteGradients
+from stretto.hooks.messages.gradients import AppliedSums, ApplySum, Gradients, Proceed, StartSum
 from stretto.hooks.messages.leader import Answer, Briefing, Interrupt, Question, RecordPiece, TrainingHistory
 from stretto.hooks.messages.rounds import (
     Add,
@@ -36,7 +37,6 @@ from stretto.hooks.messages.rounds import (
 )
 from stretto.hooks.settings import Settings
 from stretto.hooks.shared.first_steps import Mismatch
-from stretto.hooks.shared.tiles import Precision
 from stretto.joined.launch import Launch
 from stretto.joined.machine import working_folder
 from stretto.joined.machine.command import Command, find_free_port
@@ -46,13 +46,13 @@ from stretto.joined.machine.first_steps import FirstSteps
 from stretto.joined.machine.life_cycle import LifeCycle
 from stretto.joined.machine.local_files import CopyFiles
 from stretto.joined.machine.memory import SharedMemory
-from stretto.joined.machine.ranks import Ranks
+from stretto.joined.machine.ranks import Ranks, Release
 from stretto.joined.machine.shortcuts import ShortcutFailures
 from stretto.joined.machine.state_holders import StateHolders, find_replicas
 from stretto.joined.protocol import frozen
 from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.layout import Slot, find_slots, optimizer_of
-from stretto.joined.protocol.ports import Block, Summands
+from stretto.joined.protocol.ports import Block
 from stretto.joined.protocol.retries import list_shortcuts
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.script_settings import settings_for
@@ -155,9 +155,7 @@ class RunningScript:
         if self.files is not None and self.is_rewound:
             self.files.forget_earlier_copies()
         self.set_leading(self._leads)
-        self._command = Command(
-            self._launch, replace(settings, kernels=native.loaded_path(), undo_log=self.undo_log.config)
-        )
+        self._command = Command(self._launch, replace(settings, undo_log=self.undo_log.config))
         self._life.on_start()
         self._search_at = time.monotonic()
         self._holders: dict[Slot, list[int]] = {}
@@ -475,11 +473,11 @@ class RunningScript:
         self.released_at = time.monotonic()
         self._release(order)
 
-    def _release(self, order: Resume | Proceed | Interrupt) -> None:
+    def _release(self, order: Release, ports: Sequence[socket.socket] = ()) -> None:
         if self._told != self.briefing:
             self._told = self.briefing
             self._order(dict.fromkeys(range(len(self._ranks.arrivals or self._ranks.gradients or ())), self.briefing))
-        self._ranks.release(order)
+        self._ranks.release(order, ports)
 
     # In an all-reduce
 
@@ -490,31 +488,31 @@ class RunningScript:
             return None
         if len(sent) == 1:
             return sent[0]
-        are_equal = len({(x.tiles, x.content) for x in sent}) == 1
+        are_equal = len({(x.sizes, x.content) for x in sent}) == 1
         return replace(
             sent[0],
-            tiles=sent[0].tiles if are_equal else tuple(x.tiles[0] for x in sent),
+            sizes=sent[0].sizes if are_equal else tuple(x.sizes[0] for x in sent),
+            held=sent[0].held if len({x.held for x in sent}) == 1 else None,
             norm=sent[0].norm if are_equal else math.hypot(*(x.norm for x in sent)),
             origin=tuple(map(sum, zip(*(x.origin for x in sent), strict=False))),
             loss=sum(x.loss for x in sent) / len(sent),
         )
 
-    def write_gradients(self, orders: Mapping[int, WriteGradients]) -> None:
-        if self._ranks.gradients:
-            self._order(orders)
+    @property
+    def applied_sums(self) -> AppliedSums | None:
+        return self._memory.applied_sums
 
-    def read_gradients(
-        self, offsets: Sequence[int], precision: Precision, factor: float, summands: Summands = ()
-    ) -> None:
-        """If there is only one offset, all ranks read from there."""
-        orders = {}
-        for rank in range(len(self._ranks.gradients or ())):
-            number = rank % len(offsets)
-            places = tuple((file, starts[number]) for file, starts in summands)
-            orders[rank] = ReadGradients(offsets[number], precision, factor, places)
-        self._order(orders)
+    @property
+    def sum_wait(self) -> tuple[float, float] | None:
+        return self._memory.sum_wait if self.exit_code is None else None
 
-    def proceed(self, order: Proceed) -> None:
+    def start_sum(self, order: StartSum, ports: Sequence[socket.socket]) -> None:
+        self._life.on_release(self._memory.steps)
+        self._release(order, ports)
+        for port in ports:
+            port.close()
+
+    def proceed(self, order: Proceed | ApplySum) -> None:
         self._life.on_release(self._memory.steps)
         self.released_at = time.monotonic()
         self._release(order)

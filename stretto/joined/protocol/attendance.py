@@ -127,6 +127,7 @@ def find_stalled(statuses: Sequence[Status], state: RunState) -> list[Status]:
 def _find_waits(statuses: Sequence[Status]) -> list[tuple[float, float]]:
     """Return for how long each waiting script has waited, and how long its steps take."""
     waits = [(s.quiet_seconds, s.report.step_seconds) for s in statuses if s.report]
+    waits += [s.sum_wait for s in statuses if s.sum_wait]
     for status in statuses:
         if status.question and (status.quiet_seconds > LONG_PATIENCE_SECONDS or not status.question.is_patient):
             waits.append((status.quiet_seconds, 0.0))

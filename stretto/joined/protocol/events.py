@@ -11,6 +11,7 @@ from typing import TypedDict, Unpack
 from msgspec.structs import replace
 
 from stretto.hooks.messages.data import Probe
+from stretto.hooks.messages.gradients import AppliedSums
 from stretto.hooks.messages.leader import RETRY, STOP, Decision
 from stretto.hooks.messages.rounds import Rates
 from stretto.hooks.shared.assignments import Assignment
@@ -21,7 +22,7 @@ from stretto.joined.protocol.machine_use import MachineUse, StepTimes
 from stretto.joined.protocol.policy.values import DivisionDecision
 from stretto.joined.protocol.replicas import ReplicaEvent, ReplicaProgress
 from stretto.joined.protocol.run_state import MIN_INTERVAL, Cadence, RunState
-from stretto.joined.protocol.sharing import AllReduceState, ProbedLink, Sharing, Suspicion
+from stretto.joined.protocol.sharing import AllReduceState, PlanState, ProbedLink, Sharing, Suspicion
 
 
 class _PlainFields(TypedDict, total=False):
@@ -162,10 +163,7 @@ def count_all_reduce(
     state: RunState, step: int, *, all_reduces: int, fraction: float, steps: int, was_early: bool
 ) -> RunState:
     """An all-reduce has had this ``fraction`` of the samples of so many ``steps``, each with ``all_reduces``."""
-    own = state.all_reduce
-    if step != own.step and own.rounds:
-        count = own.rounded_steps.get(own.bits, 0) + steps
-        own = replace(own, rounded_steps=own.rounded_steps | {own.bits: count})
+    own = _count_rounded(state.all_reduce, steps * (step != state.all_reduce.step))
     own = replace(own, step=step, covered_steps=steps, all_reduces=all_reduces)
     own = replace(own, late_sums=0 if was_early else own.late_sums + 1)
     # A step with several backward passes has several all-reduces, but lacks its samples only once.
@@ -174,6 +172,23 @@ def count_all_reduce(
     sharing = replace(state.sharing, missed=state.sharing.missed + max(0.0, 1 - fraction) * steps)
     state = replace(state, sharing=sharing, all_reduce=replace(own, short_step=step))
     return deviate(state, because(Cause.INCOMPLETE_STEP, step, fraction))
+
+
+def count_applied(state: RunState, sums: AppliedSums) -> RunState:
+    """The ranks have applied ordinary all-reduces unasked."""
+    own = _count_rounded(state.all_reduce, max(0, sums.step - state.all_reduce.step))
+    own = replace(own, step=sums.step, covered_steps=sums.steps, late_sums=sums.late, usual_norm=sums.usual_norm)
+    return replace(state, all_reduce=replace(own, plan=replace(own.plan, applied=sums.count)))
+
+
+def _count_rounded(own: AllReduceState, steps: int) -> AllReduceState:
+    if not (steps and own.rounds):
+        return own
+    return replace(own, rounded_steps=own.rounded_steps | {own.bits: own.rounded_steps.get(own.bits, 0) + steps})
+
+
+def note_plan(state: RunState, plan: PlanState) -> RunState:
+    return _update_all_reduce(state, plan=plan)
 
 
 def note_suspects(state: RunState, suspects: dict[int, Suspicion], usual_norm: float) -> RunState:

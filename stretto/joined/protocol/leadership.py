@@ -50,6 +50,7 @@ def brief(machine: int, state: RunState, config: RunConfig) -> Briefing:
         offsets=offsets,
         is_alone=machine == state.use.trainer,
         is_undivided=state.use.is_undivided,
+        sum_plan=state.standing_plan,
     )
 
 

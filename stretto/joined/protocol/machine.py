@@ -3,8 +3,8 @@
 1. The machine waits until its script has made its steps (:mod:`~stretto.joined.protocol.sync_points`).
 2. All machines gather their statuses, and see whether the run goes on, and with whom
    (:mod:`~stretto.joined.protocol.attendance`).
-3. A round takes what the machines offer (:mod:`~stretto.joined.protocol.rounds`), or the machines all-reduce the
-   gradients of a step (:mod:`~stretto.joined.protocol.sync.reducer`).
+3. A round takes what the machines offer (:mod:`~stretto.joined.protocol.rounds`), or the machines judge an all-reduce
+   (:mod:`~stretto.joined.protocol.sync.reducer`). Ordinary ones need no machine process.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from stretto.joined.protocol.divisions import division_of, sync_mode_of
 from stretto.joined.protocol.gathering import CutOff, gather
 from stretto.joined.protocol.layout import count_weights
 from stretto.joined.protocol.machine_use import MachineUse
-from stretto.joined.protocol.ports import GradientBuffer, Group, Host, Script, Weights
+from stretto.joined.protocol.ports import Group, Host, Script, Transfers, Weights
 from stretto.joined.protocol.reporting.history import History
 from stretto.joined.protocol.reporting.notices import Notices
 from stretto.joined.protocol.reporting.outcome import describe_tally, is_complete, warn_of_harm
@@ -49,6 +49,7 @@ from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.start import Start, check_same_training, ended_early
 from stretto.joined.protocol.status import RUNNING, Participant, Status, find_participants
 from stretto.joined.protocol.successors import find_successor
+from stretto.joined.protocol.sync import sum_plans
 from stretto.joined.protocol.sync.link_monitor import LinkMonitor
 from stretto.joined.protocol.sync.reducer import GradientReducer
 from stretto.joined.protocol.sync_points import SyncPoints
@@ -66,7 +67,7 @@ class Machine:
         is_stopping: set when a signal has asked the command to end.
     """
 
-    def __init__(self, host: Host, group: Group, gradients: GradientBuffer, weights: Weights, disk: Disk) -> None:
+    def __init__(self, host: Host, group: Group, transfers: Transfers, weights: Weights, disk: Disk) -> None:
         self._disk = disk
         self._share: int | None = None
         """The number of this machine in the run, also while its command has yet to start."""
@@ -77,8 +78,9 @@ class Machine:
         self._progress = Progress(host.now, host.show, self._say)
         self._start = Start(host, group, weights, self._say)
         self._rounds = Rounds(host, group, weights, self._notices)
-        self._link = LinkMonitor(host, group, gradients, lambda: weights.config)
-        self._reducer = GradientReducer(group, gradients, lambda: weights.config, self._link, self._dismiss)
+        self._link = LinkMonitor(host, group, transfers, lambda: weights.config)
+        self._plans = sum_plans.SumPlans(transfers)
+        self._reducer = GradientReducer(group, self._plans, lambda: weights.config, self._link, self._dismiss)
         self._sync_points: SyncPoints | None = None
         self._lacks_state = False
         self._informed: set[int] = set()
@@ -151,6 +153,7 @@ class Machine:
         try:
             while True:
                 own = self._wait()
+                self._plans.revoke_unless_computing(self.state, own)
                 if self.is_stopping and (self.script is None or self.script.has_exited):
                     return None
                 self._host.on_script(own.state)
@@ -354,6 +357,7 @@ class Machine:
             statuses = self._share_state(statuses)
         self._informed = {status.label for status in statuses}
         check_same_training(statuses)
+        self.state = sum_plans.count_applied(self.state, statuses)
         if any(status.state in ("finished", "failed") for status in statuses):
             self._settle_saved(loads=True)
         statuses = self._follow_assignment(statuses)
@@ -367,6 +371,7 @@ class Machine:
         stalled = attendance.find_stalled(statuses, self.state)
         self.state = attendance.check_leader(statuses, attendance.time_out(self.state, stalled), self._weights.config)
         attendance.check_pasts(statuses, self.state)
+        self.state = self._plans.review(self.state, statuses)
         self._notices.on_statuses(statuses, stalled, self.state, self._weights.config)
         self._disk.on_statuses(statuses, self.state)
         self._progress.on_statuses(statuses, self.state, self._weights.config)
@@ -440,9 +445,7 @@ class Machine:
 
     def _train(self, statuses: Sequence[Status]) -> None:
         """Make an all-reduce or a round, if all scripts that it needs are waiting."""
-        # A script with an early offer still computes, and cannot follow a ruling before its final one.
-        is_early = any(status.gradients and status.gradients.is_early for status in statuses)
-        if not is_early and self._answer(statuses):
+        if sum_plans.catch_up(self.state, statuses, self.script) or self._answer(statuses):
             return
         ended = attendance.find_ended(statuses, self.state)
         waiting = find_participants([status for status in statuses if status not in ended], self.state)
@@ -450,10 +453,7 @@ class Machine:
         has_gradients = any(status.gradients for status in statuses)
         if self._must_wait(statuses, has_offers=has_gradients or bool(participants)):
             return
-        if is_early:
-            if (final := self._reducer.sum_early(self.state, statuses, self.script)) is not None:
-                self._train(final)
-        elif has_gradients:
+        if has_gradients:
             self.state = self._reducer.run(self.state, statuses, self.script)
             self._notices.on_state(self.state, self._weights.config)
         elif participants:
@@ -486,7 +486,7 @@ class Machine:
         self._is_awaited = any(status.label == self._group.label for status in awaited)
         is_starting = not self.state.round or any(status.state == "starting" for status in awaited)
         self._others_wait = (has_offers or bool(awaited)) and not is_starting
-        if awaited and (has_offers or any(status.state == "finished" for status in statuses)):
+        if awaited and (has_offers or any(status.state == "finished" or status.sum_wait for status in statuses)):
             self._notices.on_waiting(awaited)
         return bool(awaited)
 
@@ -656,5 +656,5 @@ class Machine:
 def _with_share(status: Status, machine: int | None, use: MachineUse) -> Status:
     if machine == status.machine and not use.is_spare(machine):
         return status
-    status = replace(status, report=None, gradients=None, question=None, norm=None, is_released=False)
+    status = replace(status, report=None, gradients=None, sum_wait=None, question=None, norm=None, is_released=False)
     return replace(status, machine=machine, state="spare" if machine is None or use.is_spare(machine) else "starting")

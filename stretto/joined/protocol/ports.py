@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import NamedTuple, Protocol, TypeAlias
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple, Protocol
 
 from stretto.core.user_messages import UserMessage
-from stretto.hooks.messages.gradients import Gradients, Proceed, WriteGradients
+from stretto.hooks.messages.gradients import AppliedSums, ApplySum, Gradients, Proceed, StartSum
 from stretto.hooks.messages.leader import Answer, Briefing, Question, RecordPiece, TrainingHistory
 from stretto.hooks.messages.rounds import Resume, StateTensor
 from stretto.hooks.shared.first_steps import Mismatch
-from stretto.hooks.shared.tiles import Precision, TileLayout
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.shares import Speed
@@ -59,17 +58,6 @@ class Exchange(NamedTuple):
     written: Mapping[int, frozenset[str]] = {}
 
 
-Summands: TypeAlias = Sequence[tuple[int, Sequence[int]]]
-"""For each machine on this host, the descriptor of its memory, and where the gradients of its ranks are in it."""
-
-
-class Sum(NamedTuple):
-    """A complete all-reduce: where the sum of each rank is, and what machines have sent along with their buckets."""
-
-    offsets: list[int]
-    attachments: Sequence[bytes] = ()
-
-
 class Script(Protocol):
     """The script of this machine. See :class:`stretto.joined.machine.script.RunningScript`."""
 
@@ -103,11 +91,12 @@ class Script(Protocol):
     def changed_buffers(self) -> list[StateTensor]: ...
     @property
     def gradients(self) -> Gradients | None: ...
-    def write_gradients(self, orders: Mapping[int, WriteGradients]) -> None: ...
-    def read_gradients(
-        self, offsets: Sequence[int], precision: Precision, factor: float, summands: Summands = ()
-    ) -> None: ...
-    def proceed(self, order: Proceed) -> None: ...
+    @property
+    def applied_sums(self) -> AppliedSums | None: ...
+    @property
+    def sum_wait(self) -> tuple[float, float] | None: ...
+    def start_sum(self, order: StartSum, ports: Sequence[Any]) -> None: ...
+    def proceed(self, order: Proceed | ApplySum) -> None: ...
     @property
     def question(self) -> Question | None: ...
 
@@ -166,21 +155,25 @@ class Updates(Protocol):
     def find_corrections(self) -> dict[Block, int]: ...
 
 
-class GradientBuffer(Protocol):
-    """Sums the gradients of all machines. See :class:`stretto.joined.machine.gradients.GradientBuffer`."""
+class Transfers(Protocol):
+    """Serves the all-reduces of the ranks. See :class:`stretto.joined.machine.transfers.Transfers`."""
 
     is_in_memory: bool
-    """Whether exact gradients need no link, so that rounding them would save nothing."""
+    """Whether exact gradients need no link, so that quantizing them would save nothing."""
 
-    def all_reduce(
-        self,
-        script: Script | None,
-        tiles: Sequence[TileLayout],
-        precision: Precision,
-        machines: int,
-        attach: Callable[[], bytes] | None = None,
-    ) -> Sum | None: ...
-    def hand_out(self, script: Script, offsets: Sequence[int], precision: Precision, factor: float) -> None: ...
+    @property
+    def round(self) -> int:
+        """A number that grows with each collective operation, and is equal on all machines."""
+
+    def reserve(self, sizes: Sequence[int]) -> tuple[tuple[int, int], ...]:
+        """Return a range of the shared memory for each size."""
+
+    def open_port(self, rank: int, place: tuple[int, int]) -> Any: ...
+    def revoke(self, plan: int, labels: Sequence[int]) -> None: ...
+
+    def probe(self, nbytes: int) -> None:
+        """Move the bytes of an all-reduce. All machines call it together."""
+
     def note_link(self, delay: float, rate: float) -> None: ...
 
 

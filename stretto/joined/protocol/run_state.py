@@ -159,6 +159,13 @@ class RunState(Struct, frozen=True, kw_only=True):
         """Also true before the first round of a run that may continue from its scripts' checkpoints."""
         return self.round > 0 or self.steps > 0
 
+    @property
+    def standing_plan(self) -> int:
+        """The number of the plan with which the ranks may go on; 0 if a round has changed its bits or its members."""
+        plan = self.all_reduce.plan
+        has_members = not any(self.of(machine).is_behind for machine in plan.machines)
+        return plan.number if plan.is_standing and plan.bits == self.all_reduce.bits and has_members else 0
+
     def of(self, machine: int | None) -> ReplicaProgress:
         return ReplicaProgress() if machine is None else self.replicas.get(machine, ReplicaProgress())
 

@@ -119,6 +119,22 @@ class Suspicion(Struct, frozen=True):
         return max(0.0, self.score - max(0.0, (step - self.last_step) / steps_per_update - 1) / 2)
 
 
+class PlanState(Struct, frozen=True):
+    """The latest plan of the ranks (:mod:`~stretto.joined.protocol.sync.sum_plans`).
+
+    Attributes:
+        machines, labels: its members.
+        applied: how many of its all-reduces a member has applied unasked.
+    """
+
+    number: int = 0
+    machines: tuple[int, ...] = ()
+    labels: tuple[int, ...] = ()
+    bits: int = 0
+    is_standing: bool = False
+    applied: int = 0
+
+
 class AllReduceState(Struct, frozen=True, kw_only=True):
     """What the run remembers of its all-reduces.
 
@@ -148,6 +164,7 @@ class AllReduceState(Struct, frozen=True, kw_only=True):
     least_bits: int = 0
     late_sums: int = 0
     link: ProbedLink = ProbedLink()
+    plan: PlanState = PlanState()
     rounded_steps: dict[int, int] = {}
     obstacle: Reason | None = None
     until: int | None = None

@@ -9,7 +9,7 @@ from typing import Literal, TypeAlias
 from msgspec import Struct
 
 from stretto.hooks.messages.data import DataState
-from stretto.hooks.messages.gradients import Gradients
+from stretto.hooks.messages.gradients import AppliedSums, Gradients
 from stretto.hooks.messages.leader import Question
 from stretto.hooks.messages.rounds import Rates, StepParts, Work
 from stretto.hooks.shared.first_steps import Mismatch
@@ -110,6 +110,8 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
         report: what its script has said, if that is at a sync point.
         question: if its script waits for an answer.
         gradients: if its script waits for their all-reduce.
+        applied: the all-reduces that its rank has applied unasked.
+        sum_wait: if its rank waits for other members, the seconds so far, and those for which it has computed.
         evaluation: the step and the loss of the latest one that its framework has made.
         norm: the norm of its update, if it has taken the fragments that are due from its script.
         is_released: whether its script has gone on since the report.
@@ -144,6 +146,8 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
     quiet_seconds: float = 0.0
     report: Report | None = None
     gradients: Gradients | None = None
+    applied: AppliedSums | None = None
+    sum_wait: tuple[float, float] | None = None
     question: Question | None = None
     evaluation: tuple[int, float] | None = None
     norm: float | None = None

@@ -97,6 +97,7 @@ class SyncPoints:
         script = self.script
         status = replace(status, machine=script.machine, quiet_seconds=round(script.quiet_seconds))
         status = replace(status, evaluation=script.evaluation, has_false_past=script.has_false_past)
+        status = replace(status, applied=script.applied_sums, sum_wait=script.sum_wait)
         if self._is_sketch_due:
             status = replace(status, sketch=self._sketch)
             self._sketch = []

@@ -26,7 +26,7 @@ from stretto.joined.protocol.machine_use import MachineUse
 from stretto.joined.protocol.replicas import ReplicaProgress, state_after_resume
 from stretto.joined.protocol.reporting.reasons import explain
 from stretto.joined.protocol.run_state import Cadence, RunConfig, RunState
-from stretto.joined.protocol.sharing import AllReduceState, ProbedLink, Sharing
+from stretto.joined.protocol.sharing import AllReduceState, PlanState, ProbedLink, Sharing
 from stretto.joined.saved import format as saved
 
 Worth: TypeAlias = tuple[bool, int]
@@ -192,6 +192,7 @@ def _from_saved(value: Any) -> Any:
             "least_bits": 0,
             "late_sums": 0,
             "link": ProbedLink(),
+            "plan": PlanState(),
             "usual_norm": 0.0,
             "suspects": {},
             "slices_unknown_loss": False,

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Final
 
 import torch
-from torch import Tensor
 
-from stretto.core import native
-from stretto.hooks.shared.rounding import TileCodec
-from stretto.hooks.shared.tiles import Precision, lay_out
+from stretto.hooks.messages.gradients import SumPlan
+from stretto.hooks.shared.quantization import Sections, TileCodec
+from stretto.hooks.shared.tiles import Precision, Tiles
 from stretto.simulation.joined.command import ToyCommand
 
 _CODEC_ERROR: Final = 0.01
@@ -18,27 +18,40 @@ _SENT_SIZE: Final = 1.125
 """What a right cell sends. At 1, the codec changes the scale of a row, so nearly equal cells would round unequally."""
 
 
-def encode(command: ToyCommand, precision: Precision, number: int) -> tuple[int, Tensor]:
-    """Return where a bucket begins in the payload, and its bytes."""
-    training = command.training
-    bucket = list(lay_out(training.tiles, precision))[number]
-    [tiles] = bucket.tiles
-    cells = torch.from_numpy(command.gradient)[training.bucket_cells[number]] * _SENT_SIZE
-    raw = torch.empty(precision.count_bytes(tiles), dtype=torch.uint8)
-    TileCodec(precision, native.library()).encode(cells.repeat_interleave(tiles.columns), tiles, raw)
-    return bucket.start, raw
+@lru_cache(maxsize=64)
+def _find_codec(tiles: Tiles, precision: Precision) -> TileCodec:
+    return TileCodec(tiles, precision, torch.device("cpu"))
 
 
-def decode(command: ToyCommand, payloads: Sequence[Tensor], precision: Precision, factor: float) -> None:
-    """Overwrite the gradient with the sum of these payloads, times ``factor``."""
-    training = command.training
-    codec = TileCodec(precision, native.library())
-    for cells, bucket in zip(training.bucket_cells, lay_out(training.tiles, precision), strict=True):
-        [tiles] = bucket.tiles
-        summands = torch.empty(len(payloads), tiles.numel)
-        for payload, summand in zip(payloads, summands, strict=True):
-            codec.decode(payload[bucket.start : bucket.stop], tiles, summand)
-        row = summands.sum(0)[:: tiles.columns].numpy() / _SENT_SIZE
-        if precision.rounds(tiles):  # A right cell has 1. Without the codec's error, the weights show any other.
-            row[abs(row - 1) < _CODEC_ERROR] = 1
-        command.gradient[cells] = row * factor
+class ToySummand:
+    """Implements :class:`~stretto.hooks.script.gradients.transfer.Summand`. The command may die in each method."""
+
+    def __init__(self, command: ToyCommand, plan: SumPlan) -> None:
+        self._command = command
+        self._precision = plan.precision
+        self._size = _SENT_SIZE * (command.machine in plan.summands)
+        self.tiles = command.training.tiles
+
+    def write(self, bucket: int, out: Sections) -> None:
+        self._command.copy_or_die()
+        tiles = self.tiles[bucket]
+        cells = torch.from_numpy(self._command.gradient)[self._command.training.bucket_cells[bucket]]
+        values = (cells * self._size if self._size else torch.zeros_like(cells)).repeat_interleave(tiles[0].columns)
+        _find_codec(tiles, self._precision).encode(values.split([tile.numel for tile in tiles]), out)
+
+    def add(self, bucket: int, tiles: Tiles, summands: Sequence[Sections], out: Sections) -> None:
+        self._command.copy_or_die()
+        _find_codec(tiles, self._precision).add(summands, out)
+
+    def read(self, summands: Sequence[Sequence[Sections]], factor: float) -> None:
+        self._command.copy_or_die()
+        for cells, tiles, parts in zip(self._command.training.bucket_cells, self.tiles, summands, strict=True):
+            sizes = [tile.numel for tile in tiles]
+            total = torch.empty(sum(sizes))
+            _find_codec(tiles, self._precision).decode(parts, total.split(sizes))
+            row = total[:: tiles[0].columns].numpy() / _SENT_SIZE
+            if self._precision.quantizes(
+                tiles[0]
+            ):  # A right cell has 1. Without this error, the weights show any other.
+                row[abs(row - 1) < _CODEC_ERROR] = 1
+            self._command.gradient[cells] = row * factor

@@ -23,11 +23,11 @@ from stretto.simulation.agent import SimulatedAgent
 from stretto.simulation.checks import InvariantError, Invariants
 from stretto.simulation.cluster import SimulatedCluster
 from stretto.simulation.faults import JOINED_SECONDS, Fault
+from stretto.simulation.joined.command import KILLED
 from stretto.simulation.joined.disk import Files
 from stretto.simulation.joined.last_lines import check_last_lines
 from stretto.simulation.joined.machine import SimulatedMachine
 from stretto.simulation.joined.observer import Observer
-from stretto.simulation.joined.script import KILLED
 from stretto.simulation.joined.training import (
     ToyTraining,
     draw_default_training,
@@ -131,7 +131,7 @@ class JoinedCluster(SimulatedCluster):
             case "crash":
                 script.command.end(KILLED)
             case "trip":
-                script.orders_left = fault.pieces
+                script.command.copies_left = fault.pieces
             case "hang":
                 until = self.clock.now + (fault.seconds or math.inf)
                 script.command.hangs_until = max(script.command.hangs_until, until)

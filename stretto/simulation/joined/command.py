@@ -2,33 +2,44 @@
 
 from __future__ import annotations
 
+import mmap
 import random
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, TypeAlias
 
 import numpy as np
+import torch
 from msgspec.structs import replace
+from torch import Tensor
 
-from stretto.hooks.messages.gradients import Gradients, Proceed
+from stretto.hooks.messages.gradients import AppliedSums, Gradients, Proceed
 from stretto.hooks.messages.leader import Answer, Question
 from stretto.hooks.messages.rounds import Resume
-from stretto.hooks.script.link.grants import Grants
+from stretto.hooks.script.gradients.sums import Reply, Sums
 from stretto.hooks.settings import Settings
 from stretto.hooks.step.controller import StepController
 from stretto.hooks.step.optimizer_calls import ParameterSet
 from stretto.hooks.step.values import EpochProgress
+from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol import frozen
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.status import Report
+from stretto.simulation.channel import SimulatedPort
 from stretto.simulation.joined.disk import Checkpoint, Files
 from stretto.simulation.joined.training import COUNTING, ToyTraining
 from stretto.simulation.process import SimulatedProcess
 
 START_SECONDS: Final = 0.5
+KILLED: Final = 137
+"""The exit code after SIGKILL, which ``signal`` lacks on Windows."""
 PARAMETERS: Final = ParameterSet(optimizer=0, number=0)
 Pauses: TypeAlias = Iterator[float | None]
-"""A loop yields the seconds for which it computes, or None to wait for its machine."""
+"""A loop yields the seconds for which it computes, or None to wait for its machine or its communicator."""
+
+
+class _Killed(Exception):
+    """Ends a loop in the middle of a call."""
 
 
 class ToyCommand:
@@ -44,10 +55,12 @@ class ToyCommand:
         start: the checkpoint that it has loaded, or an empty one.
         cells: that it has computed, with those of the checkpoint.
         report, offer: while it waits for a round, or for the all-reduce of its ``gradient``.
-        answer: the reply to its latest offer.
+        reply: to its latest offer.
+        summing_since: while it waits for its communicator.
+        copies_left: if positive, it dies in the middle of this copy from or to its memory.
         question: while it waits for the leader's metrics.
         metrics: by step, those that it has adopted. They name the machine that has computed them.
-        controller, grants: those that the hooks of a real script have.
+        controller, sums: those that the hooks of a real script have.
         computes_nan: its next step makes its weights NaN.
         hangs_until: it makes no step before this time.
         waited: the seconds for which it has waited for its machine.
@@ -60,7 +73,7 @@ class ToyCommand:
         training: ToyTraining,
         settings: Settings,
         files: Files,
-        grants: Grants,
+        memory: SharedMemory,
         on_change: Callable[[], None],
     ) -> None:
         self.process = process
@@ -76,7 +89,14 @@ class ToyCommand:
         self.cells = list(self.start.cells)
         self.gradient = np.zeros(training.cells, np.float32)
         self.optimizer_state = np.array([self.start.optimizer_state], np.float32)
-        self.grants = grants
+        self._memory = memory
+        self.rank = 0
+        self.port: SimulatedPort | None = None
+        self.wants_round = False
+        self.sums = Sums(self)
+        self.applied_sums: AppliedSums | None = None
+        self.summing_since: float | None = None
+        self.copies_left = 0
         self.controller = StepController(settings)
         self.controller.counter.begin_training(loaded_steps=self.start.global_step)
         self.rows: dict[Slot, int] = {}
@@ -85,7 +105,7 @@ class ToyCommand:
         self.question: Question | None = None
         self.metrics: dict[int, str | None] = {}
         self._orders = Resume(None)
-        self.answer = Proceed()
+        self.reply: Reply = Proceed()
         self.exit_code: int | None = None
         self.hangs_until = self._clock.now
         self.computes_nan = False
@@ -117,8 +137,11 @@ class ToyCommand:
         self.report = None
         self._go_on()
 
-    def proceed(self, answer: Proceed) -> None:
-        self.answer = answer
+    def proceed(self, reply: Reply, port: SimulatedPort | None = None) -> None:
+        if port is not None:
+            self.port = port
+            port.on_reply = self._on_arrival
+        self.reply = reply
         self.offer = None
         self._go_on()
 
@@ -133,6 +156,7 @@ class ToyCommand:
             self.question = None
             self.report = None
             self.offer = None
+            self.summing_since = None
             self._on_change()
 
     def _go_on(self) -> None:
@@ -144,6 +168,9 @@ class ToyCommand:
         except StopIteration:
             self.end(0)
             return
+        except _Killed:
+            self.end(KILLED)
+            return
         if seconds is None:
             self._waits_since = self._clock.now
             self._on_change()
@@ -151,12 +178,39 @@ class ToyCommand:
             self._clock.after(seconds * self._random.uniform(0.8, 1.2), self.process, self._wake)
 
     def _wake(self) -> None:
-        if self._clock.now < self.hangs_until:
+        if self.is_hanging:
             self._clock.at(self.hangs_until, self.process, self._wake)
         elif self.exit_code is None:
             self._go_on()
 
+    def _on_arrival(self) -> None:
+        if self.summing_since is not None:
+            self.summing_since = None
+            self._wake()
+
+    @property
+    def is_hanging(self) -> bool:
+        return self._clock.now < self.hangs_until
+
+    # Called by its all-reduces
+
+    def map_place(self, start: int, stop: int) -> Tensor:
+        return torch.frombuffer(mmap.mmap(self._memory.file, stop - start, offset=start), dtype=torch.uint8)
+
+    def publish_sums(self, sums: AppliedSums) -> None:
+        self.copy_or_die()
+        self.applied_sums = sums
+
+    def copy_or_die(self) -> None:
+        self.copies_left -= 1
+        if not self.copies_left:
+            raise _Killed
+
     # Called by its loop
+
+    def wait_for_communicator(self) -> Pauses:
+        self.summing_since = self._clock.now
+        yield None
 
     def end_step(self, epoch: EpochProgress) -> None:
         self.controller.end_step(PARAMETERS, epoch)
@@ -180,6 +234,7 @@ class ToyCommand:
     def arrive(self, report: Report, slots: Sequence[Slot], *, before_save: bool = False) -> Pauses:
         """Complete the report, and wait for a round."""
         self.controller.begin_sync(before_save=before_save)
+        self.sums.transfer = None
         initial = self.start.weights
         self.report = replace(
             report,

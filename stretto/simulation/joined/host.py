@@ -7,7 +7,6 @@ from functools import partial
 
 from stretto.core.user_messages import UserMessage
 from stretto.hooks.messages.leader import Briefing
-from stretto.hooks.script.link.grants import Grants
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunConfig
@@ -90,7 +89,7 @@ class ToyHost:
             training,
             settings_for(config, machine, briefing),
             self._files,
-            Grants(self._memory.file),
+            self._memory,
             self._timer.notify,
         )
         shared = training.shared if command.controller.division.is_in_lockstep else None

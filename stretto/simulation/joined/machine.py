@@ -17,10 +17,9 @@ from stretto.core import Network
 from stretto.errors import StrettoError
 from stretto.joined.machine.adapter import AgentCollectives, AgentWeightExchange
 from stretto.joined.machine.disk_tensors import DiskTensors
-from stretto.joined.machine.gradients import GradientBuffer
-from stretto.joined.machine.host_gradients import HostGradients
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.model import Model
+from stretto.joined.machine.transfers import Transfers
 from stretto.joined.protocol.machine import Machine
 from stretto.joined.protocol.ports import Exchange
 from stretto.membership import View
@@ -173,10 +172,8 @@ class SimulatedMachine:
 
         group = _WatchedGroup(agent, observer, take_snapshot)
         disk = ToyDisk(self._files, group, model, memory, self._process.cluster.random, observer.on_dropped_run)
-        network = GradientBuffer(group, memory)
-        in_memory = HostGradients(AgentCollectives(agent), memory, network)
         is_local = observer.training.shared is not None and observer.training.shared.is_local
-        machine: Machine = Machine(host, group, in_memory if is_local else network, model, disk)
+        machine: Machine = Machine(host, group, Transfers(group, memory, is_local=is_local), model, disk)
         self._machine = machine
         try:
             machine.enter()
@@ -184,5 +181,3 @@ class SimulatedMachine:
         except StrettoError as e:
             self.error = e
             host.warn(str(e))
-        finally:
-            in_memory.close()

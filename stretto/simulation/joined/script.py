@@ -6,38 +6,32 @@ import json
 import os
 import zlib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Final, TypeAlias
+from typing import TypeAlias
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
 
-from stretto.hooks.messages.gradients import Gradients, Proceed, WriteGradients
+from stretto.hooks.messages.gradients import AppliedSums, Gradients, StartSum
 from stretto.hooks.messages.leader import Answer, Briefing, Question, TrainingHistory
 from stretto.hooks.messages.rounds import Resume, StateTensor
-from stretto.hooks.shared.tiles import Precision
+from stretto.hooks.script.gradients.sums import Reply
 from stretto.joined.machine.life_cycle import LifeCycle
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.layout import Slot
-from stretto.joined.protocol.ports import Block, Summands
+from stretto.joined.protocol.ports import Block
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.status import Report, State
-from stretto.simulation.joined import buckets
-from stretto.simulation.joined.command import ToyCommand
+from stretto.simulation.channel import SimulatedPort
+from stretto.simulation.joined.command import KILLED, ToyCommand
 from stretto.simulation.joined.timer import Timer
 
 _Row: TypeAlias = NDArray[np.float32]
-KILLED: Final = 137
-"""The exit code after SIGKILL, which ``signal`` lacks on Windows."""
 
 
 class ToyScript:
     """Implements :class:`stretto.joined.protocol.ports.Script`.
 
     As a real machine does, it learns of an arrival only in :meth:`wait`, and of a death also when it gives an order.
-
-    Attributes:
-        orders_left: if positive, the command dies in the middle of this order.
     """
 
     def __init__(
@@ -57,7 +51,6 @@ class ToyScript:
         self._life = LifeCycle(machine, None, lambda: timer.now)
         self.machine = machine
         self.folder = "/"
-        self.orders_left = 0
         self.start()
 
     def start(self) -> None:
@@ -117,6 +110,8 @@ class ToyScript:
         if command.exit_code is not None and self.exit_code is None:
             self._life.on_exit(command.exit_code)
         self._life.see_steps(command.new_steps)
+        if command.summing_since is not None and not command.is_hanging:
+            self._life.see_heartbeat(int(self._timer.now))
         self.report = command.report
         self.gradients = command.offer
         self.question = command.question
@@ -216,8 +211,8 @@ class ToyScript:
             return []
         has_exited = self.has_exited
         assert self.report or self.gradients or has_exited, f"machine {self.machine} orders a script that trains"
-        self.orders_left -= 1
-        if not self.orders_left:
+        self.command.copies_left -= 1
+        if not self.command.copies_left:
             self.command.end(KILLED)
         if not self.has_exited:
             return pairs
@@ -231,35 +226,31 @@ class ToyScript:
         self.is_waiting = False
         self._life.on_release()
         if not self.has_exited:
+            self.command.sums.renew(self.briefing.sum_plan)
             self.command.resume(order)
 
     # In an all-reduce
 
-    def write_gradients(self, orders: Mapping[int, WriteGradients]) -> None:
-        [order] = orders.values()
-        start, raw = buckets.encode(self.command, order.precision, order.bucket)
-        self._copy([(raw.numpy(), order.offset + start)], writes=True)
+    @property
+    def applied_sums(self) -> AppliedSums | None:
+        return self.command.applied_sums
 
-    def read_gradients(
-        self, offsets: Sequence[int], precision: Precision, factor: float, summands: Summands = ()
-    ) -> None:
-        command = self.command
-        if not self._order([(command.gradient, 0)]):
-            return
-        command.grants.map_summands([(file, starts[0]) for file, starts in summands])
-        if not (payloads := command.grants.summands):
-            nbytes = sum(precision.count_bytes(*bucket) for bucket in command.training.tiles)
-            payloads = [torch.frombuffer(bytearray(os.pread(self._memory.file, nbytes, offsets[0])), dtype=torch.uint8)]
-        buckets.decode(command, payloads, precision, factor)
+    @property
+    def sum_wait(self) -> tuple[float, float] | None:
+        since = self.command.summing_since
+        return None if since is None else (self._timer.now - since, 0.0)
 
-    def proceed(self, order: Proceed) -> None:
+    def start_sum(self, order: StartSum, ports: Sequence[SimulatedPort]) -> None:
+        self.proceed(order, *ports)
+
+    def proceed(self, order: Reply, port: SimulatedPort | None = None) -> None:
         assert self.gradients or self.has_exited, (
             f"machine {self.machine} answers a script that waits for no all-reduce"
         )
         self.gradients = None
         self._life.on_release(self.command.new_steps)
         if not self.has_exited:
-            self.command.proceed(order)
+            self.command.proceed(order, port)
 
     # Questions
 
@@ -268,6 +259,7 @@ class ToyScript:
         self.question = None
         self._life.on_release(self.command.new_steps)
         if not self.has_exited:
+            self.command.sums.renew(self.briefing.sum_plan)
             self.command.take_answer(answer)
 
     def interrupt(self) -> None:

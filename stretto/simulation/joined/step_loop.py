@@ -8,28 +8,30 @@ from __future__ import annotations
 
 import random
 import zlib
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
 from dataclasses import replace
-from typing import Final
+from functools import partial
+from typing import Final, cast
 
 import numpy as np
 
 from stretto.hooks.messages.data import DataState, Reading
-from stretto.hooks.messages.gradients import Gradients
+from stretto.hooks.messages.gradients import Gradients, Proceed
 from stretto.hooks.messages.rounds import StepParts, Work
+from stretto.hooks.script.gradients.sums import Reply
 from stretto.hooks.shared.assignments import StepAssignment
 from stretto.hooks.shared.cycles import COMMON_STEPS, LEAST_STEPS, Turn, find_cycle, find_turn
-from stretto.hooks.shared.tiles import Precision
 from stretto.hooks.step.values import EpochProgress
 from stretto.joined.protocol.status import Effort, Report
-from stretto.simulation.joined import buckets
+from stretto.simulation.joined.buckets import ToySummand
 from stretto.simulation.joined.command import PARAMETERS, START_SECONDS, Pauses, ToyCommand
 from stretto.simulation.joined.disk import Checkpoint
 from stretto.simulation.joined.step_clock import StepClock
 from stretto.simulation.joined.training import COUNTING, ROUNDING, Step, ToySteps
 
 _CHANGES_EVERY: Final = 11
-_LATE_EVERY: Final = 13
+_LAST_BUCKET: Final = 0.01
+"""The part of a step by which it follows the first one."""
 
 
 class StepLoop:
@@ -214,31 +216,26 @@ class StepLoop:
         )
 
     def _all_reduce(self, step: int) -> Pauses:
-        command = self._command
         controller = self._controller
         seconds = self._clock.lap()
-        tiles = (self._training.tiles,)
-        is_sent = False
-        sends_early = self._toy.sends_early and not (self._origin or command.grants.has_grant(tiles))
-        if sends_early and (foreseen := controller.work.foresee_contribution()):
-            # Now and then, a gradient changes after it was sent.
-            is_sent = (step + command.machine) % _CHANGES_EVERY > 0
-            self._fill_gradient(foreseen.weight * is_sent, is_summand=True)
-            command.offer = foreseen.to_message(norm=0.0, tiles=tiles, is_early=True)
-            yield None
+        is_sent = yield from self._send_early(step)
         while True:
             offered = controller.contribute(can_recompute=self._toy.recomputes and not self._is_sliced)
             self._fill_gradient(offered.weight, is_summand=True)
             offer = offered.to_message(
-                norm=sum(self._sizes.values()), tiles=tiles, is_sent=is_sent, origin=self._origin, seconds=seconds
+                norm=sum(self._sizes.values()),
+                sizes=(self._training.sizes,),
+                is_sent=is_sent,
+                origin=self._origin,
+                seconds=seconds,
             )
             if controller.orders.has_whole_steps:
                 turn = controller.orders.turn
                 offer = replace(offer, is_whole=turn is None, steps=1 if turn is None else turn.length)
             offer = replace(offer, can_go_alone=self._has_first_batches, deviation=controller.training.deviation)
-            yield from self._offer(offer)
-            factor = controller.on_reduced(offered, command.answer)
-            if not (indices := command.answer.recompute):
+            answer = yield from self._offer(offer)
+            factor = controller.on_reduced(offered, answer)
+            if not (indices := answer.recompute):
                 break
             is_sent = False
             fraction = len(indices) / self._recipe.micro_batches
@@ -246,29 +243,47 @@ class StepLoop:
             yield seconds
             self._add_cell(step, indices, fraction * controller.work.loss_scale())
         self._origin = ()
-        if command.answer.is_alone:
+        if answer.is_alone:
             self._sizes = {}
             self._add_cell(step, [0], 1.0)
             self._fill_gradient(1.0, is_summand=False)
-        elif not command.answer.is_reduced:
+        elif not answer.is_reduced:
             self._fill_gradient(factor * offered.fraction, is_summand=True)
 
-    def _offer(self, offer: Gradients) -> Pauses:
+    def _send_early(self, step: int) -> Generator[float, None, bool]:
+        """Return whether the first bucket has left. Now and then, a gradient changes afterward."""
         command = self._command
-        grants = command.grants
-        if (grant := grants.find_grant(offer.tiles)) is not None:
-            for number in range(len(self._training.tiles)):
-                start, raw = buckets.encode(command, Precision(), number)
-                grants.own_summand[start : start + len(raw)] = raw
-        command.offer = replace(offer, grant=grant)
-        with grants.awaiting_sum(offer):
-            yield None
-            if command.answer.factor is not None:
-                # Now and then, a script reads only when the others have computed their next step.
-                is_late = (offer.global_step + command.machine) % _LATE_EVERY == 0
-                yield 2 * offer.seconds * is_late
-                buckets.decode(command, grants.summands, Precision(), command.answer.factor)
-        grants.accept(command.answer.grant, offer.tiles)
+        foreseen = self._controller.work.foresee_contribution()
+        if not self._toy.sends_early or foreseen is None or command.sums.plan is None:
+            return False
+        is_final = (step + command.machine) % _CHANGES_EVERY > 0
+        self._fill_gradient(foreseen.weight * is_final, is_summand=True)
+        transfer = command.sums.begin(ToySummand(command, command.sums.plan))
+        transfer.write_next()
+        transfer.flush()
+        yield _LAST_BUCKET * self._seconds_alone
+        if not is_final:
+            command.sums.drop_plan()
+        return is_final
+
+    def _offer(self, offer: Gradients) -> Generator[float | None, None, Proceed]:
+        command = self._command
+        sums = command.sums
+        if sums.plan is not None:
+            (sums.transfer or sums.begin(ToySummand(command, sums.plan))).write_rest()
+        steps = sums.complete(offer, partial(ToySummand, command))
+        reply: Reply | None = None
+        while True:
+            try:
+                command.offer = steps.send(reply)
+            except StopIteration as end:
+                return cast("Proceed", end.value)
+            if command.offer is None:
+                yield from command.wait_for_communicator()
+                reply = None
+            else:
+                yield None
+                reply = command.reply
 
     def _sync(self, *, before_save: bool = False) -> Pauses:
         command = self._command

@@ -12,9 +12,10 @@ import random
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
+from stretto.hooks.messages.gradients import GradientSizes
 from stretto.hooks.settings import ALLREDUCE, ALLREDUCE_BY_BITS, Options
 from stretto.hooks.shared.recipes import Recipe
-from stretto.hooks.shared.tiles import TileLayout, Tiles
+from stretto.hooks.shared.tiles import EXACT, Precision, Tile, Tiles
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig
 from stretto.joined.protocol.sync.cadence import FRAGMENTS
@@ -27,6 +28,7 @@ _EXACT: Final = f"streaming_diloco({MIN_INTERVAL}, {FRAGMENTS}, 0, outer=mean, c
 _COLUMNS: Final = 8
 _PROBED_NUMEL: Final = 1 << 18
 _EARLY_BUCKETS: Final = 2
+_TILES: Final = 3
 _MAX_COPIES: Final = 4
 _SPARE_SCRIPTS: Final = 8
 
@@ -54,7 +56,7 @@ class ToySteps:
 
     Attributes:
         recomputes: whether it can compute the micro-batches of a lost machine, as ``Trainer`` can.
-        sends_early: whether it offers its gradients before they are final. It then has several buckets.
+        sends_early: whether it sends a bucket before its gradients are final. It then has several buckets.
         is_local: whether the machines share their memory, as the copies of ``--local`` do.
         read_ahead: the steps whose slices its loader cuts in advance.
         fast_forward_seconds: for a step that the run has made.
@@ -151,12 +153,17 @@ class ToyTraining:
         return [slice(first, None, count) for first in range(count)]
 
     @property
-    def tiles(self) -> TileLayout:
-        """Each bucket is a matrix, in which each cell fills a row."""
+    def tiles(self) -> tuple[Tiles, ...]:
+        """Each bucket is a matrix, in which each cell fills a row. It has several tiles, and so several owners."""
         columns = _COLUMNS
         if self.shared and self.shared.is_probed:
             columns *= _PROBED_NUMEL // (_COLUMNS * self.cells) + 1
-        return tuple((Tiles(len(range(self.cells)[cells]), columns),) for cells in self.bucket_cells)
+        rows = (len(range(self.cells)[cells]) for cells in self.bucket_cells)
+        return tuple(tuple(Tile(columns, (count + at) // _TILES) for at in range(_TILES)) for count in rows)
+
+    @property
+    def sizes(self) -> GradientSizes:
+        return GradientSizes(0, *(sum(map(Precision(bits).count_bytes, self.tiles)) for bits in (EXACT, 8, 4)))
 
     @property
     def slots(self) -> list[Slot]:

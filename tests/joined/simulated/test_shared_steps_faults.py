@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 from dataclasses import replace
-from unittest.mock import patch
 
 import numpy as np
 import pytest
 from joined_clusters import FAR, run
 
-from stretto.hooks.script.link.grants import Grants
 from stretto.hooks.shared.recipes import Recipe
 from stretto.hooks.step.controller import StepController
 from stretto.hooks.step.orders import RunOrders
@@ -111,39 +109,6 @@ def test_a_failure_inside_a_rounded_all_reduce_changes_nothing(fault):
     )
 
 
-COPIES = sharing(3, replace(TRAINER, is_local=True), steps=16)
-
-
-def test_the_copies_on_one_host_get_orders_only_for_their_first_gradients():
-    with patch.object(ToyScript, "write_gradients", autospec=True, side_effect=ToyScript.write_gradients) as write:
-        assert ONE_MACHINE in said(run(COPIES, batches=(10,) * 3))
-    assert write.call_count == 3
-
-
-@pytest.mark.parametrize(
-    "fault", [Fault(2.0, "kill", (0,)), Fault(2.0, "crash", (1,)), Fault(2.0, "hang", (2,), 75.0)], ids=str
-)
-def test_a_failure_in_a_granted_step_changes_nothing(fault):
-    assert ONE_MACHINE in said(run(COPIES, fault))
-
-
-def test_a_copy_that_overwrites_what_another_one_still_reads_is_found(monkeypatch):
-    monkeypatch.setattr(Grants, "awaiting_sum", lambda *_: nullcontext())
-    with pytest.raises(InvariantError):
-        run(COPIES)
-
-
-def test_final_offers_travel_with_an_early_sum_unless_they_are_too_long(monkeypatch):
-    def count_gathers():
-        cluster = run(sharing(2, replace(TRAINER, sends_early=True), steps=8))
-        assert ONE_MACHINE in said(cluster)
-        return len(cluster.observer.snapshots) / 2
-
-    fewer = count_gathers()
-    monkeypatch.setattr("stretto.joined.machine.gradients._ATTACHMENT_BYTES", 8)
-    assert count_gathers() - fewer == 7
-
-
 def test_a_run_of_one_machine_shares_its_steps_with_an_added_one():
     cluster = run(sharing(1, steps=130, strategy=None), Fault(2.0, "add", (0,)))
     assert ONE_MACHINE in said(cluster) and last_parts(cluster) == {0: 3, 1: 3}
@@ -199,7 +164,8 @@ def test_nan_that_cannot_be_recomputed_stops_the_run():
 
 
 def test_no_other_fault_excuses_a_run_that_seems_to_diverge(monkeypatch):
-    monkeypatch.setattr("stretto.joined.protocol.sync.contributions._find_suspects", lambda *_: [1])
+    for module in "hooks.messages.offers", "joined.protocol.sync.contributions":
+        monkeypatch.setattr(f"stretto.{module}.find_suspects", lambda *_: [1])
     with pytest.raises(InvariantError, match="seems to diverge"):
         run(sharing(2, PLAIN), Fault(1.5, "slow", (1,), pieces=2))
 
@@ -214,7 +180,7 @@ def test_a_script_that_dies_while_optimizer_states_are_copied_does_no_harm(monke
 
     def die_in_copy(script):
         if script.machine == machine and copies and not struck:
-            script.orders_left = 2
+            script.command.copies_left = 2
             struck.append(script)
         return list_optimizer_state(script)
 
@@ -226,8 +192,8 @@ def test_steps_that_are_lost_with_the_only_script_that_has_them_end_the_claim_of
     write, struck = ToyScript.write, []
 
     def die_in_write(script, blocks, **options):
-        script.orders_left = int(script.machine == 0 and script.global_step > 4 and not struck)
-        struck.extend([script] * script.orders_left)
+        script.command.copies_left = int(script.machine == 0 and script.global_step > 4 and not struck)
+        struck.extend([script] * script.command.copies_left)
         write(script, blocks, **options)
 
     monkeypatch.setattr(ToyScript, "write", die_in_write)

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from ctypes import CDLL
-from functools import partial
+from functools import cached_property, partial
 from statistics import median_high
-from typing import Any, Final
+from typing import Any, Final, cast
 from zlib import crc32
 
 import torch
@@ -15,23 +14,32 @@ from torch.optim import Optimizer
 
 from ...data.rank_data import RankData
 from ...intercept.patch import Function
-from ...messages.gradients import Gradients, Proceed, ReadGradients, ScalerState, WriteGradients
-from ...messages.rounds import Order
+from ...messages.gradients import Gradients, Proceed, ScalerState, SumPlan
 from ...shared.generator_states import NoiseSource
 from ...shared.reasons import Cause, because
-from ...shared.torch_internals import count_ranks, has_addresses, has_process_group, local_tensor, multiply_all
+from ...shared.torch_internals import (
+    count_ranks,
+    has_addresses,
+    has_process_group,
+    local_tensor,
+    multiply_all,
+    without_dispatch_modes,
+)
 from ...shared.unrecorded import unrecorded
 from ...step.values import Contribution
 from ..link.connection import MachineConnection
 from ..optimizers.momentum import orthogonalizes
 from ..timing import WorkClock
-from .early_send import EarlyCopies, EarlySend
+from .early_send import EarlySend, OrderWatch
 from .noise import NoiseScale
 from .overflows import Overflows
-from .tiled import TiledGradients, parameters_of
+from .parameters import TrainedParameters, parameters_of
+from .summand import GradientSummand
+from .sums import Reply, Sums
+from .transfer import Transfer
 
 _FIRST_PAUSE: Final = 2
-"""So many all-reduces are not overlapped: the first steps may compile, and they show what the link takes."""
+"""So many all-reduces are not overlapped: the first steps may compile. The last one shows the order of the pass."""
 _RECENT_STEPS: Final = 8
 _NOISE_PAUSE: Final = 4
 """One in so many all-reduces measures the gradient noise, which takes a pass over the gradients."""
@@ -43,6 +51,11 @@ def _find_scale(scaler: ScalerState | None) -> float:
     return 1.0 if scaler is None else max(scaler.scale, _SMALLEST_SCALE)
 
 
+def _summand_of(transfer: Transfer) -> GradientSummand:
+    assert isinstance(transfer.summand, GradientSummand)
+    return transfer.summand
+
+
 def _is_closure(x: object) -> bool:
     return callable(x) and not isinstance(x, torch.nn.Module)
 
@@ -52,16 +65,12 @@ def has_closure(args: Any, kwargs: Any) -> bool:
     return any(map(_is_closure, (*args[1:], *kwargs.values())))
 
 
-def load_kernels(path: str) -> CDLL | None:
-    """The script's Python may have another C library. PyTorch then computes the same bits, more slowly."""
-    try:
-        return CDLL(path) if path else None
-    except OSError:
-        return None
-
-
 class GradientExchange:
-    """A rank's side of the all-reduce: it offers the gradients, and puts the result in their place."""
+    """A rank's side of the all-reduce: it offers the gradients, and puts the result in their place.
+
+    Args:
+        find_plan: returns the number with which the plan of the all-reduces goes on.
+    """
 
     def __init__(
         self,
@@ -70,27 +79,26 @@ class GradientExchange:
         overflows: Overflows,
         clock: WorkClock,
         connect: Callable[[], MachineConnection],
-        kernels: CDLL | None,
+        find_plan: Callable[[], int],
     ) -> None:
-        self._kernels = kernels
         self._data = data
         self._controller = data.controller
         self._optimizers = optimizers
         self._overflows = overflows
         self._clock = clock
         self._connect = connect
+        self._find_plan = find_plan
         self._reduced: set[int] | None = None
         """The ``id`` of each parameter whose gradient was in an all-reduce; None before the first one."""
         self._early: EarlySend | None = None
-        self._copies: EarlyCopies | None = None
-        self.is_sending = False
+        self._watch: OrderWatch | None = None
+        self._order: tuple[object, tuple[int, ...]] = None, ()
+        """Some parameters, and the order in which a backward pass has finished their gradients."""
         self._seed: int | None = None
         self._pause = self._pause_left = _FIRST_PAUSE
         self._all_reduces: dict[int, int] = {}
         """The all-reduces of each recent step."""
-        self._lap_seconds = 0.0
         self._noise_source = NoiseSource()
-        self._lap_begun = clock.now()
         self._withheld: list[tuple[Tensor, Tensor | None]] = []
         self.noise = NoiseScale()
         self._noise_pause = 0
@@ -110,44 +118,51 @@ class GradientExchange:
         controller = self._controller
         return self._seed if controller.all_reduce.is_enabled and not controller.training.is_alone else None
 
+    @property
+    def is_sending(self) -> bool:
+        return self._early is not None
+
+    @cached_property
+    def _sums(self) -> Sums:
+        return Sums(self._connect())
+
+    @unrecorded
     def begin_backward(self) -> None:
         """Send early, if this pass is likely the last. Several ranks would yet average their gradients among them."""
-        self._copies = None
-        if self._pause_left or self._early is not None or count_ranks() > 1:
+        if self._early or self._watch or count_ranks() > 1:
             return
         if (contribution := self._controller.work.foresee_contribution()) is None:
             return
-        grants = self._connect().grants
-        if grants.summands and all(p.is_cpu for p in parameters_of(self._optimizers)):
-            self._begin_copies(contribution)
+        trained = TrainedParameters(self._optimizers)
+        transfer = self._begin_transfer(trained)
+        if self._pause_left > 1 or not all(p.is_leaf and has_addresses(p.device) for p in trained.parameters):
             return
-        tiled = TiledGradients(self._optimizers, self._kernels)
-        if (grant := grants.find_grant(tiled.layout)) is None and grants.has_grant(tiled.layout):
-            return  # The other copies make no early offer.
-        if len(tiled.tiles) > 1 and all(p.is_leaf and has_addresses(p.device) for p in tiled.parameters):
-            offer = contribution.to_message(
-                norm=0.0,
-                tiles=(tiled.tiles,),
-                is_double=tiled.is_double,
-                orthogonalizes=any(map(orthogonalizes, self._optimizers)),
-                positions=tiled.positions,
-                seconds=max(self._lap_seconds, self._clock.now() - self._lap_begun),
-                is_early=True,
+        if self._pause_left or self._order[0] != (trained.sizes, trained.positions):
+            self._order = (trained.sizes, trained.positions), ()
+            self._watch = OrderWatch(trained.parameters)
+        elif transfer is not None and not transfer.written and _summand_of(transfer).layout.finished_buckets:
+            self._early = EarlySend(
+                transfer, _summand_of(transfer), partial(self._find_weight, contribution), self._clock
             )
-            self._early = EarlySend(self._connect(), tiled, offer, partial(self._find_weight, contribution), grant)
-            self.is_sending = True
+
+    def _begin_transfer(self, trained: TrainedParameters) -> Transfer | None:
+        """Return the next all-reduce, if there is a plan for these parameters."""
+        sums = self._sums
+        sums.renew(self._find_plan())
+        plan = sums.plan
+        fits = plan is not None and (plan.sizes, plan.positions) == (trained.sizes, trained.positions)
+        has_same_parameters = sums.transfer is None or _summand_of(sums.transfer).trained.equals(trained)
+        if plan is None or not (fits and has_same_parameters) or self._connect().is_closed:
+            sums.drop_plan()
+            return None
+        return sums.transfer or sums.begin(GradientSummand(trained, plan.order, plan.precision))
+
+    def before_sync(self) -> None:
+        """A round may free the memory of what is written."""
+        self._sums.transfer = None
 
     def _find_weight(self, contribution: Contribution) -> float:
         return contribution.weight / _find_scale(self._overflows.describe())
-
-    def _begin_copies(self, contribution: Contribution) -> None:
-        if self._controller.all_reduce.is_accumulating or has_process_group():
-            return
-        grants = self._connect().grants
-        tiled = TiledGradients(self._optimizers, self._kernels)
-        if (grant := grants.find_grant(tiled.layout)) is not None and all(p.is_leaf for p in tiled.parameters):
-            self._copies = EarlyCopies(tiled, grant, grants.own_summand, self._find_weight(contribution))
-            self.is_sending = True
 
     @property
     def _is_before_division(self) -> bool:
@@ -161,58 +176,57 @@ class GradientExchange:
     def end_backward(self) -> None:
         if self._is_before_division:
             self._note_reached(parameters_of(self._optimizers))
-        if self._copies is not None:
-            self._copies.stop()
-            self.is_sending = False
-        if self._early is not None and self.is_sending:
+        if self._watch is not None:
+            self._order = self._order[0], self._watch.stop()
+            self._watch = None
+        if self._early is not None:
             try:
-                self._early.join(self._clock)
+                with self._connect().closing_on_error():
+                    self._early.stop()
             finally:
-                self.is_sending = False
+                self._early = None
 
-    def _confirm_early(self, tiled: TiledGradients, weight: float) -> bool:
-        """A script that changes its gradients later makes them travel twice, so it is tried ever more rarely."""
-        early = self._early
-        self._early = None
-        self._pause_left = max(0, self._pause_left - 1) if len(tiled.tiles) > 1 else self._pause
-        if early is None or not early.was_ordered:
-            return False
-        if not (is_sent := early.confirm(tiled, weight)):
-            self._pause = self._pause_left = 4 * self._pause
-        return is_sent
+    def _write(self, trained: TrainedParameters, weight: float, *, has_samples: bool) -> GradientSummand | None:
+        """With a plan, write all buckets that have not left yet, and return them.
 
-    def _write_ahead(self, tiled: TiledGradients, weight: float, *, has_samples: bool) -> dict[str, Any]:
-        """Return what the offer says of gradients that are already written. With a grant, they all are."""
-        copies = self._copies
-        self._copies = None
-        has_offered_early = self._early is not None and self._early.grant is None
-        is_sent = self._confirm_early(tiled, weight)
-        grants = self._connect().grants
-        if (grant := grants.find_grant(tiled.layout)) is None:
-            return {"is_sent": is_sent and has_offered_early}
-        if not is_sent:
-            copied = None if copies is None else copies.confirm(tiled, grant, weight)
-            tiled.write_granted(grants.own_summand, weight, has_samples=has_samples, copied=copied)
-        return {"grant": grant}
+        Gradients that change after they have left must travel twice, so early sends are then tried ever more rarely.
+        """
+        self._pause_left = max(0, self._pause_left - 1)
+        if (transfer := self._begin_transfer(trained)) is None:
+            return None
+        summand = _summand_of(transfer)
+        has_same_weight = not transfer.written or summand.weight == weight
+        if has_same_weight:
+            summand.weight = weight
+            summand.has_samples = has_samples
+            transfer.write_rest()
+        if has_same_weight and not summand.has_changed:
+            return summand
+        self._pause = self._pause_left = 4 * self._pause
+        self._sums.drop_plan()
+        return None
 
-    def _offer(self, offer: Gradients, tiled: TiledGradients, weight: float) -> Proceed:
-        """Make the final offer, and follow the orders and the answer."""
+    def _offer(self, offer: Gradients, trained: TrainedParameters, weight: float) -> Proceed:
+        """Wait for the communicator and for the machine process, until the gradients are those of the answer."""
+
+        def make_summand(plan: SumPlan) -> GradientSummand:
+            summand = GradientSummand(trained, plan.order, plan.precision)
+            if plan.machines[plan.position] in plan.summands:
+                summand.weight = weight
+                summand.has_samples = self._has_samples(offer.fraction)
+            return summand
+
         connection = self._connect()
-        grants = connection.grants
-
-        def obey(order: Order, memory: Tensor) -> None:
-            if isinstance(order, WriteGradients):
-                tiled.write(memory, order, weight, has_samples=self._has_samples(offer.fraction))
-            else:
-                assert isinstance(order, ReadGradients)
-                tiled.read(memory, order, connection.map_summands(order.summands))
-
-        with connection.closing_on_error(), grants.awaiting_sum(offer):
-            answer = connection.offer(offer, obey)
-            if answer.factor is not None:
-                tiled.read_granted(grants.summands, grants.own, answer.factor)
-        grants.accept(answer.grant, tiled.layout)
-        return answer
+        steps = self._sums.complete(offer, make_summand)
+        reply: Reply | None = None
+        while True:
+            try:
+                request = steps.send(reply)
+            except StopIteration as end:
+                return cast("Proceed", end.value)
+            if request is None:
+                connection.wait_for_communicator(offer.seconds)
+            reply = None if request is None else connection.offer(request)
 
     @unrecorded
     def complete(
@@ -248,25 +262,27 @@ class GradientExchange:
                 loss = whole_loss
                 controller.work.take_whole_batch()
 
+    @without_dispatch_modes()  # (the test of the loss would take the buckets for tensors of the loop)
     def _all_reduce(self, contribution: Contribution, loss: float, inputs: tuple[float, ...]) -> Proceed:
         connection = self._connect()
-        tiled = TiledGradients(self._optimizers, self._kernels)
+        trained = TrainedParameters(self._optimizers)
         scaler = self._overflows.describe()
         scale = _find_scale(scaler)
         weight = contribution.weight / scale
-        with torch.no_grad(), self._clock.stopped():
-            written = self._write_ahead(tiled, weight, has_samples=self._has_samples(contribution.fraction))
+        with torch.no_grad(), self._clock.stopped(), connection.closing_on_error():
+            written = self._write(trained, weight, has_samples=self._has_samples(contribution.fraction))
             offer = contribution.to_message(
                 rank=connection.rank,
                 ranks=connection.ranks,
                 all_reduces=self._count_all_reduces(contribution),
-                tiles=(tiled.tiles,),
-                is_double=tiled.is_double,
+                sizes=(trained.sizes,),
+                order=self._order[1] if self._order[0] == (trained.sizes, trained.positions) else (),
+                is_double=trained.is_double,
                 orthogonalizes=any(map(orthogonalizes, self._optimizers)),
-                positions=tiled.positions,
-                norm=self._measure_norm(tiled) / scale,
+                positions=trained.positions,
+                norm=self._mask_norm(trained.measure_norm() if written is None else written.norm) / scale,
                 scaler=scaler,
-                **written,
+                is_sent=written is not None and 2 * written.early_buckets >= len(written.tiles),
                 loss=loss * contribution.weight if contribution.weight else 0.0,
                 deviation=self._controller.training.deviation,
                 inputs=inputs,
@@ -274,21 +290,20 @@ class GradientExchange:
                 can_go_alone=self._controller.training.runs_whole_loop and not self._controller.syncs.has_synced,
                 seed=self._data.streams.seed_of_script,
                 **self._describe_samples(),
-                seconds=self._end_lap(),
-                origin=self._find_origin(tiled),
-                content=tiled.digest_gradients() if connection.ranks > 1 else 0,
+                seconds=self._clock.lap(),
+                origin=self._find_origin(trained),
+                content=trained.digest_gradients() if connection.ranks > 1 else 0,
             )
-            answer = self._offer(offer, tiled, weight)
+            answer = self._offer(offer, trained, weight)
             if answer.is_reduced and not (answer.recompute or offer.ordinal or offer.is_whole):
                 self._measure_noise(offer, _find_scale(answer.scaler))
-        self._lap_begun = self._clock.now()
         self._seed = answer.seed
         if answer.scaler is not None and answer.scaler != scaler:
             has_moved_scheduler = self._overflows.adopt(answer.scaler)
             if has_moved_scheduler:
                 self._controller.orders.use_own_rates()
         if not answer.recompute:
-            self._note_reached(tiled.parameters)
+            self._note_reached(trained.parameters)
         return answer
 
     def _measure_noise(self, offer: Gradients, scale: float) -> None:
@@ -300,7 +315,7 @@ class GradientExchange:
         recipe = self._controller.training.recipe
         is_micro_batch = self._data.slices.are_cut and not (orders.has_whole_steps or recipe.framework)
         batches = offer.steps / (recipe.micro_batches if is_micro_batch else 1)
-        norm = TiledGradients(self._optimizers, self._kernels).measure_norm() / scale
+        norm = TrainedParameters(self._optimizers).measure_norm() / scale
         self.noise.add(offer.global_step, (offer.fraction * batches, offer.norm), (batches, norm))
 
     def _has_samples(self, fraction: float) -> bool:
@@ -329,16 +344,12 @@ class GradientExchange:
             del self._all_reduces[next(iter(self._all_reduces))]
         return median_high(self._all_reduces.values())
 
-    def _end_lap(self) -> float:
-        self._lap_seconds = self._clock.lap()
-        return self._lap_seconds
-
-    def _measure_norm(self, tiled: TiledGradients) -> float:
+    def _mask_norm(self, norm: float) -> float:
         """A rare reward gives a large gradient that no other machine could confirm. There, only NaN is suspect."""
-        return tiled.measure_norm() * (0.0 if self._controller.training.recipe.generates else 1.0)
+        return norm * (0.0 if self._controller.training.recipe.generates else 1.0)
 
-    def _find_origin(self, tiled: TiledGradients) -> tuple[float, ...]:
-        return (crc32(self._data.recipe.shape.encode()), *tiled.sketch_weights()) if self._reduced is None else ()
+    def _find_origin(self, trained: TrainedParameters) -> tuple[float, ...]:
+        return (crc32(self._data.recipe.shape.encode()), *trained.sketch_weights()) if self._reduced is None else ()
 
     @torch.no_grad()
     def _multiply(self, factor: float) -> None:

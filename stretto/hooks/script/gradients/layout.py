@@ -2,94 +2,92 @@
 
 from __future__ import annotations
 
-from array import array
-from collections import deque
-from dataclasses import replace
-from functools import cache, lru_cache
-from typing import Final, NamedTuple
+import math
+from collections.abc import Sequence
+from functools import cache, cached_property, lru_cache
+from itertools import takewhile
+from typing import Final, NamedTuple, TypeAlias
 
+import torch
 from torch import Tensor
 
-from ...shared.tiles import Precision, TileBucket, Tiles, cut, divide_into_buckets, lay_out
+from ...shared.quantization import TileCodec
+from ...shared.tiles import Precision, Tile, Tiles, cut, divide_into_buckets
+
+Shapes: TypeAlias = tuple[tuple[int, ...], ...]
 
 
-class TensorTiles(NamedTuple):
-    """Tiles of the tensor with this number, from its element ``start`` on."""
-
-    tensor: int
-    start: int
-    tiles: Tiles
-
-    def of(self, x: Tensor) -> Tensor:
-        flat = x.reshape(-1)
-        return flat if x.numel() == self.tiles.numel else flat[self.start : self.start + self.tiles.numel]
-
-
-class BucketPieces:
-    """Where the tiles of one bucket come from.
+class Piece(NamedTuple):
+    """A tile of the tensor with this number.
 
     Attributes:
-        by_shape: the pieces of each item of the bucket's tiles.
-        flat: the same pieces in one list.
+        part: its range of the first dimension, or of the elements if it ``is_flat``; None for the whole tensor.
     """
 
-    def __init__(self, by_shape: list[list[TensorTiles]]) -> None:
-        self.by_shape = by_shape
-        self.flat = [piece for alike in by_shape for piece in alike]
-        self.describe = cache(self._describe)
+    tile: Tile
+    tensor: int
+    shape: tuple[int, ...]
+    part: slice | None = None
+    is_flat: bool = False
 
-    def _describe(self, precision: Precision) -> list[array[int]]:
-        """Return the counts, the rows, the columns and the encoded bytes of the pieces' tiles."""
-        all_tiles = [piece.tiles for piece in self.flat]
-        rows = [(tiles.count, tiles.rows, tiles.columns, precision.count_bytes(tiles)) for tiles in all_tiles]
-        return [array("q", column) for column in zip(*rows, strict=True)]
+    def of(self, x: Tensor) -> Tensor:
+        """Only a flat piece needs a contiguous tensor to be a view."""
+        if self.part is None:
+            return x
+        return (x.reshape(-1) if self.is_flat else x)[self.part]
 
 
-class _Layout:
-    """The buckets follow the order of the tensors, so that a backward pass finishes them from the last to the first.
+class Layout:
+    """The buckets of tensors with these shapes, in the order in which they travel.
 
-    All vectors come first, because optimizers often keep those of all layers in a group of their own.
+    The last bucket also has two flags for each tensor: whether its gradient is dense, and whether it is sparse. They
+    count as one more tensor.
+
+    Args:
+        order: the numbers of the tensors that a backward pass has reached, as it has finished them. The others follow
+            from the last to the first.
+
+    Attributes:
+        flags: where they are among the exact values of the last bucket.
+        flat_tensors: the numbers of those with flat pieces.
     """
 
-    def __init__(self, shapes: tuple[tuple[int, ...], ...]) -> None:
-        left = deque[TensorTiles]()
-        for number in sorted(range(len(shapes)), key=lambda number: len(shapes[number]) > 1):
-            start = 0
-            for tiles in cut(shapes[number]):
-                left.append(TensorTiles(number, start, tiles))
-                start += tiles.numel
-        parts = divide_into_buckets([piece.tiles for piece in left])
-        counts = [sum(tiles.count for tiles in part) for part in parts]
-        self.pieces = [BucketPieces(_group_by_shape(_take(left, count))) for count in counts]
-        self.tiles = tuple(tuple(map(_join_tiles, pieces.by_shape)) for pieces in self.pieces)
-        self.buckets = cache(self._lay_out)
+    def __init__(self, shapes: Shapes, order: tuple[int, ...]) -> None:
+        self._order = order
+        others = sorted(set(range(len(shapes))).difference(order), reverse=True)
+        pieces = [piece for number in (*order, *others) for piece in _cut(number, shapes[number])]
+        self.pieces = [pieces[part] for part in divide_into_buckets([piece.tile for piece in pieces])] or [[]]
+        self._last_tensors = [bucket[-1].tensor for bucket in self.pieces[:-1]]
+        self.pieces[-1].append(Piece(Tile(1, 2 * len(shapes)), len(shapes), (2 * len(shapes),)))
+        for bucket in self.pieces:
+            bucket.sort(key=lambda piece: piece.tile)
+        self.tiles: tuple[Tiles, ...] = tuple(tuple(piece.tile for piece in bucket) for bucket in self.pieces)
+        start = sum(piece.tile.numel for piece in takewhile(lambda x: x.tensor < len(shapes), self.pieces[-1]))
+        self.flags = slice(start, start + 2 * len(shapes))
+        self.flat_tensors = {piece.tensor for piece in pieces if piece.is_flat}
+        self.find_codec = cache(self._make_codec)
 
-    def _lay_out(self, precision: Precision) -> list[TileBucket]:
-        return list(lay_out(self.tiles, precision))
+    @cached_property
+    def finished_buckets(self) -> dict[int, int]:
+        """By the number of a tensor, how many buckets a backward pass has finished with it before its own end."""
+        early = set(self._order[:-1])
+        return {tensor: count for count, tensor in enumerate(self._last_tensors, 1) if tensor in early}
 
-
-def _group_by_shape(pieces: list[TensorTiles]) -> list[list[TensorTiles]]:
-    """The first tensor stays in one place."""
-    groups: dict[object, list[TensorTiles]] = {}
-    for piece in pieces:
-        groups.setdefault((piece.tensor > 0, piece.tiles.rows, piece.tiles.columns), []).append(piece)
-    return list(groups.values())
-
-
-def _join_tiles(alike: list[TensorTiles]) -> Tiles:
-    return replace(alike[0].tiles, count=sum(piece.tiles.count for piece in alike))
+    def _make_codec(self, bucket: int, precision: Precision, device: torch.device) -> TileCodec:
+        return TileCodec(self.tiles[bucket], precision, device, [piece.shape for piece in self.pieces[bucket]])
 
 
-find_layout: Final = lru_cache(maxsize=8)(_Layout)
+find_layout: Final = lru_cache(maxsize=4)(Layout)
 
 
-def _take(left: deque[TensorTiles], count: int) -> list[TensorTiles]:
-    taken = []
-    while count:
-        tensor, start, tiles = left.popleft()
-        first = replace(tiles, count=min(count, tiles.count))
-        taken.append(TensorTiles(tensor, start, first))
-        count -= first.count
-        if first != tiles:
-            left.appendleft(TensorTiles(tensor, start + first.numel, replace(tiles, count=tiles.count - first.count)))
-    return taken
+def _cut(number: int, shape: Sequence[int]) -> list[Piece]:
+    tiles = cut(shape)
+    if len(tiles) <= 1:
+        return [Piece(tile, number, tuple(shape)) for tile in tiles]
+    is_flat = tiles[0].numel % math.prod(shape[1:]) > 0
+    inner = () if is_flat else tuple(shape[1:])
+    length = tiles[0].numel // math.prod(inner)
+    return [
+        Piece(tile, number, (tile.numel // math.prod(inner), *inner), slice(at * length, (at + 1) * length), is_flat)
+        for at, tile in enumerate(tiles)
+    ]

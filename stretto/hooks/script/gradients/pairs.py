@@ -15,7 +15,7 @@ from ...data.rank_data import RankData
 from ...shared.shortcuts import TURN_TAKING
 from ...shared.torch_internals import multiply_all
 from .exchange import GradientExchange, has_closure
-from .tiled import TiledGradients, parameters_of
+from .parameters import TrainedParameters, parameters_of
 
 _LEAST_PAUSE: Final = 8
 _PAUSE_GROWTH: Final = 16
@@ -88,4 +88,4 @@ class BatchPairs:
 
 
 def _measure(optimizer: Optimizer) -> float:
-    return TiledGradients([optimizer]).measure_norm()
+    return TrainedParameters([optimizer]).measure_norm()

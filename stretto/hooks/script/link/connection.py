@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import fcntl
+import math
 import mmap
 import os
 import signal
 import socket
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from multiprocessing.connection import Connection
 from typing import Any, Final, TypeAlias
@@ -17,10 +18,12 @@ import torch
 from torch import Tensor
 
 from ...encoding import Message, decode, encode
-from ...messages.gradients import Gradients, Proceed
+from ...messages import applied_sums
+from ...messages.gradients import AppliedSums, ApplySum, Gradients, Proceed, StartSum
 from ...messages.leader import Answer, Briefing, Interrupt, Question, TrainingHistory
 from ...messages.rounds import (
     CHECKSUMS,
+    COMPUTING_SECONDS,
     ENDS_BY_DEFAULT,
     EVALUATION,
     HAS_FALSE_PAST,
@@ -35,6 +38,7 @@ from ...messages.rounds import (
     IS_UNFINISHED,
     LAST_SAVES,
     STEPS,
+    SUM_SECONDS,
     SYNC_STEP,
     Arrival,
     Order,
@@ -46,7 +50,7 @@ from ...shared import evaluations
 from ...shared.errors import RetryElsewhere, UsageError
 from ...shared.logging import logger
 from ...shared.torch_internals import count_ranks, find_rank
-from .grants import Grants
+from .communicator import CommunicatorPort
 
 _Obey: TypeAlias = Callable[[Order, Tensor], Message | None]
 _GONE: Final = "stretto: this script ends, because its `stretto join` has ended"
@@ -69,10 +73,9 @@ class MachineConnection:
         end_with_pipe(lifeline)
         self._header = memoryview(mmap.mmap(self._memory_file, HEADER_BYTES)).cast("q")
         self._memory = torch.empty(0, dtype=torch.uint8, device="cpu")
-        self.grants = Grants(self._memory_file)
+        self.port: CommunicatorPort | None = None
         self.rank = find_rank()
         self.ranks = count_ranks()
-        self.sync_points = 0
         self._synced_step = 0
         self.is_waiting = False
         self.publish_checksum(0)
@@ -111,7 +114,7 @@ class MachineConnection:
 
     def is_save_due(self, step: int) -> bool:
         """Call it after each update. No rank can end the next step before rank 0 has taken part in it."""
-        is_wanted = bool(self._header[IS_SAVE_WANTED] or self._header[IS_COPY_WANTED])
+        is_wanted = self.wants_round
         if self.ranks == 1:
             return is_wanted
         if self.rank == 0 and is_wanted and self._header[SYNC_STEP] < step:
@@ -150,17 +153,54 @@ class MachineConnection:
         if self._connection.closed:
             logger.warning("an exception has interrupted an exchange, so this script trains alone from here on")
             return Resume(None)
-        self.sync_points += 1
         resume = self._converse(arrival, obey)
         assert isinstance(resume, Resume)
         return resume
 
-    def offer(self, gradients: Gradients, obey: _Obey) -> Proceed:
-        """Follow the orders about these gradients, as :meth:`sync` does."""
-        answer = None if self._connection.closed else self._converse(gradients, obey)
-        return answer if isinstance(answer, Proceed) else Proceed(is_reduced=False, needs_sync=True)
+    # All-reduces
 
-    def _converse(self, arrival: Message, obey: _Obey) -> Resume | Proceed:
+    @property
+    def is_closed(self) -> bool:
+        return self._connection.closed
+
+    @property
+    def wants_round(self) -> bool:
+        return bool(self._header[IS_SAVE_WANTED] or self._header[IS_COPY_WANTED])
+
+    def publish_sums(self, sums: AppliedSums) -> None:
+        applied_sums.write(self._header, sums)
+
+    def map_place(self, start: int, stop: int) -> Tensor:
+        return self._map()[start:stop]
+
+    def offer(self, gradients: Gradients) -> Proceed | StartSum | ApplySum:
+        """Return the reply of the machine process."""
+        reply = None if self._connection.closed else self._converse(gradients, lambda *_: None)
+        return reply if isinstance(reply, (Proceed, StartSum, ApplySum)) else Proceed(is_reduced=False, needs_sync=True)
+
+    def wait_for_communicator(self, computing_seconds: float) -> None:
+        """Meanwhile the rank shows that it lives, so that the machines find the member for which it waits."""
+        assert self.port is not None
+        if self.port.is_gone:
+            raise SystemExit(_GONE)
+        waited = 0
+        self.is_waiting = True
+        try:
+            while not self.port.wait(1.0):
+                waited += 1
+                self._header[COMPUTING_SECONDS] = math.ceil(computing_seconds)
+                self._header[SUM_SECONDS] = waited
+                self._header[HEARTBEAT] += 1
+        finally:
+            self._header[SUM_SECONDS] = 0
+            self.is_waiting = False
+
+    def _replace_port(self, port: CommunicatorPort | None) -> None:
+        if self.port is not None:
+            self.port.close()
+        self.port = port
+
+    def _converse(self, arrival: Message, obey: _Obey) -> object:
         self.is_waiting = True
         try:
             with self.closing_on_error():
@@ -196,19 +236,21 @@ class MachineConnection:
         try:
             self._connection.send_bytes(message)
             return decode(self._connection.recv_bytes())
-        except (OSError, EOFError, TypeError) as e:
-            if isinstance(e, TypeError) and not self._connection.closed:  # (another thread may have hung up meanwhile)
-                raise
+        except (OSError, EOFError):
             raise SystemExit(_GONE) from None
 
-    def _follow_orders(self, arrival: Message, obey: _Obey) -> Resume | Proceed:
+    def _follow_orders(self, arrival: Message, obey: _Obey) -> object:
         message = encode(arrival)
         while True:
             order: Order = self._ask(message)
             match order:
                 case Refuse():
                     raise UsageError(order.reason)
-                case Resume() | Proceed():
+                case Resume() | Proceed() | ApplySum():
+                    return order
+                case StartSum():
+                    if order.plan.sends(self.rank):
+                        self._replace_port(CommunicatorPort(self._receive_descriptor()))
                     return order
                 case Interrupt():
                     raise RetryElsewhere
@@ -226,14 +268,6 @@ class MachineConnection:
             self._memory = torch.frombuffer(mmap.mmap(self._memory_file, size), dtype=torch.uint8)
         return self._memory
 
-    def map_summands(self, places: Sequence[tuple[int, int]]) -> list[Tensor]:
-        """Receive the memories of the machines on this host, and return each from its offset on."""
-        received = [(self._receive_descriptor(), offset) for _, offset in places]
-        self.grants.map_summands(received)
-        for file, _ in received:
-            os.close(file)
-        return self.grants.summands
-
     def _receive_descriptor(self) -> int:
         try:
             with socket.socket(fileno=os.dup(self._connection.fileno())) as sock:
@@ -243,12 +277,9 @@ class MachineConnection:
             raise SystemExit(_GONE) from None
         return file
 
-    def hang_up(self) -> None:
-        """End the connection for good, while another thread follows orders."""
-        self._connection.close()
-
     def close(self) -> None:
         self._connection.close()
+        self._replace_port(None)
         os.close(self._memory_file)
 
 

@@ -48,6 +48,11 @@ class Leader:
         """Whether this machine is the leader."""
         return self._briefing.leads and not self.is_leaving
 
+    @property
+    def sum_plan(self) -> int:
+        """See :class:`Briefing`."""
+        return self._briefing.sum_plan
+
     def follow(self, briefing: Briefing) -> None:
         self._briefing = briefing
 

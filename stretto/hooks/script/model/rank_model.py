@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from ctypes import CDLL
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -48,11 +47,8 @@ _LORA: Final = re.compile(r"[._]lora[._]")
 class RankModel:
     """Create it before the first step, while moving averages are still equal on all machines."""
 
-    def __init__(
-        self, modules: Modules, connection: MachineConnection, kernels: CDLL | None, loop: LoopTensors
-    ) -> None:
+    def __init__(self, modules: Modules, connection: MachineConnection, loop: LoopTensors) -> None:
         self._loop = loop
-        self._kernels = kernels
         self._modules = modules
         self._connection = connection
         modules.survey(begins_training=True)
@@ -137,7 +133,7 @@ class RankModel:
         self, optimizers: Sequence[Optimizer], companions: Companions, written: set[str], order: Order, memory: Tensor
     ) -> DigestWeights | ListOptimizerState | None:
         if isinstance(order, DigestWeights):
-            return DigestWeights(self.tensors.digest(self._kernels))
+            return DigestWeights(self.tensors.digest())
         if isinstance(order, ListOptimizerState):
             points.COPY_FOR_SAVE.fire()
             self._optimizer_transfer = OptimizerTransfer(optimizers, self.tensors.living, companions)

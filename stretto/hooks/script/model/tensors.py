@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Mapping, Sequence
-from ctypes import CDLL
 from dataclasses import dataclass
 from operator import is_
 from typing import Any, NamedTuple
@@ -134,13 +133,13 @@ class TrainedTensors:
         self._trained.clear()
         self._received_numel = 0
 
-    def digest(self, kernels: CDLL | None) -> int | None:
+    def digest(self) -> int | None:
         """Return a checksum of all tensors; None if they are not finite. A few numbers leave each device."""
         living = [(name, self._present(self._by_name[name], p)) for name, p in sorted(self.living.items())]
         parts = [part for name, x in living for _, part in plain_parts(name, x)]
-        checksums = Checksums(kernels)
+        checksums = Checksums()
         for part in parts:
-            checksums.add([part])
+            checksums.add(part)
         floats = [part for part in parts if part.is_floating_point() and part.itemsize > 1]
         norms = norm_all(floats, torch.float64 if any(x.dtype == torch.float64 for x in floats) else torch.float32)
         if norms and not torch.stack([x.to(norms[0].device) for x in norms]).isfinite().all():

@@ -45,7 +45,7 @@ LONG_RUN: Final = 100_000
 """Advice for a run of unknown length is for so many steps."""
 
 LATENCIES: Final = 3
-"""In an all-reduce: those of the statuses, of the way to the owner of a tile, and of the way back."""
+"""In an all-reduce: those of the way to the owner of a tile, of the way back, and of the acknowledgment."""
 FIXED_SECONDS: Final = 0.01
 """What the processes of a machine need to hand over even the smallest gradient."""
 CODEC_RATE: Final = 150e6

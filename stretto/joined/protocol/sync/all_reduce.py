@@ -1,6 +1,6 @@
 """Synchronous data parallelism: the replicas all-reduce their gradients in each step, and so keep equal weights.
 
-:mod:`~stretto.joined.protocol.sync.reducer` makes the all-reduce of one step. The rounds in between only
+:mod:`~stretto.hooks.script.gradients.sums` makes the all-reduce of one step. The rounds in between only
 save the weights, repair what unlike processors have rounded differently, and admit replicas.
 """
 
@@ -31,7 +31,9 @@ _REPAIRING: Final = 0.1
 """The part of the time that such rounds may take if each must average all weights, as among unlike GPUs."""
 _MIN_STEPS: Final = 2
 _TIMED_STEPS: Final = 3
-_MAX_CYCLES: Final = 128
+_MAX_INTERVAL: Final = 128
+_SETTLED_PART: Final = 0.25
+_SECONDS_WITH_STEPS: Final = 5.0
 _SECONDS_WITH_TURNS: Final = 15.0
 # One machine needs rounds only to save. Before a stop, it asks its rank for one.
 _SECONDS_ALONE: Final = 5.0
@@ -106,12 +108,21 @@ class AllReduce:
             least = min(_DELAYS_ALONE * state.delay, _MAX_SECONDS_ALONE)
             steps = max(min(_MAX_STEPS_ALONE, _SECONDS_ALONE / step), least / step)
             return max(_MIN_STEPS, int(steps))
-        if step and state.sharing.has_turns:  # Once the turns have settled, rounds would be much of their overhead.
-            settled = (state.global_step - state.sharing.assignments[-1].start) // state.sharing.cycle_length
-            if (cycles := min(settled, _MAX_CYCLES, int(_SECONDS_WITH_TURNS / step))) > MIN_INTERVAL:
-                return cycles
+        if step and (longer := _lengthen_interval(state, step)) > MIN_INTERVAL:
+            return longer
         seconds = max(_ROUND_SECONDS, state.all_reduce.seconds.get(EXACT, 0.0) / _REPAIRING)
         return MIN_INTERVAL if step * MIN_INTERVAL <= seconds else max(_MIN_STEPS, int(seconds / step))
+
+
+def _lengthen_interval(state: RunState, step_seconds: float) -> int:
+    """Once the work has settled, rounds would be much of the overhead of short steps, and of turns."""
+    sharing = state.sharing
+    if not (sharing.has_turns or (sharing.assignments and state.standing_plan)):
+        return 0
+    settled = (state.global_step - sharing.assignments[-1].start) // sharing.cycle_length
+    if sharing.has_turns:
+        return min(settled, _MAX_INTERVAL, int(_SECONDS_WITH_TURNS / step_seconds))
+    return min(int(settled * _SETTLED_PART), _MAX_INTERVAL, int(_SECONDS_WITH_STEPS / step_seconds))
 
 
 def may_only_compare(plan: Plan, statuses: Sequence[Status]) -> bool:

@@ -11,25 +11,23 @@ most steps is faulty. For the same reason, a ``GradScaler`` first gets a few ove
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
 from itertools import combinations
-from statistics import median_low
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from stretto.errors import Disagreement
 from stretto.hooks.messages.gradients import Gradients, Proceed
+from stretto.hooks.messages.offers import (
+    Offers,
+    add_fractions,
+    find_suspects,
+    find_usual_norm,
+    is_each_once,
+    list_missing,
+)
 from stretto.joined.protocol.sharing import AllReduceState, Suspicion
 
-Offers: TypeAlias = Mapping[int, Gradients]
-"""By machine."""
-
-_OUT_OF_LINE: Final = 20.0
-_NORM_DECAY: Final = 0.99
 _AGREEMENT: Final = 0.25
 """A recomputed gradient confirms a large one if it has at least this fraction of its norm."""
-_ROUNDING: Final = 1e-4
-"""Unlike GPUs may prepare the same inputs with this relative difference."""
-_LAST_BITS: Final = 1e-6
 # The scores from which a machine is in doubt, is faulty by another's recomputation, and is faulty without one.
 _DOUBTFUL: Final = 3
 _REFUTED: Final = 6
@@ -54,13 +52,12 @@ def find_work(offers: Offers, state: AllReduceState) -> dict[int, Proceed]:
         return dict.fromkeys(able[:1], Proceed(recompute=(0,))) if find_coverage(offers) < 1 else {}
     if not all(offer.can_recompute for offer in offers.values()):
         return {}
-    covered = {index for offer in offers.values() for index in offer.micro_batches}
-    if missing := sorted(set(range(min(offer.count for offer in offers.values()))) - covered):
+    if missing := list_missing(offers):
         takers = fastest_first[: len(missing)]
         return {machine: Proceed(recompute=tuple(missing[turn :: len(takers)])) for turn, machine in enumerate(takers)}
     if any(offer.checks for offer in offers.values()) or not is_each_once(offers):
         return {}
-    suspects = _find_suspects(offers, state.usual_norm)
+    suspects = find_suspects(offers, state.usual_norm)
     if not all(_is_left_to_scaler(offers[machine], state.suspects.get(machine, Suspicion())) for machine in suspects):
         checker = next(machine for machine in fastest_first if machine not in suspects)
         indices = sorted(index for machine in suspects for index in offers[machine].micro_batches)
@@ -75,7 +72,7 @@ def judge(offers: Offers, state: AllReduceState) -> Judgment:
     if replaced:
         suspects = [machine for machine, again in replaced.items() if not _confirms(again, offers[machine])]
     else:
-        suspects = _find_suspects(offers, state.usual_norm)
+        suspects = find_suspects(offers, state.usual_norm)
     record = dict(state.suspects)
     for machine in suspects:
         earlier = record.get(machine, Suspicion())
@@ -92,20 +89,8 @@ def judge(offers: Offers, state: AllReduceState) -> Judgment:
         faulty=[machine for machine in suspects if record[machine].score >= limit],
         doubtful=[machine for machine in harmful if record[machine].score >= _DOUBTFUL],
         suspects=record,
-        usual_norm=max([state.usual_norm * _NORM_DECAY, *trusted]),
+        usual_norm=find_usual_norm(state.usual_norm, trusted),
     )
-
-
-def _find_suspects(offers: Offers, usual_norm: float) -> list[int]:
-    norms = [offer.norm for offer in offers.values() if offer.fraction]
-    finite = [norm for norm in norms if math.isfinite(norm)]
-    if len(norms) == 1 and len(offers) > 1:  # The last step of an epoch may have work for only one machine.
-        limit = _OUT_OF_LINE * usual_norm
-    elif finite:
-        limit = _OUT_OF_LINE * max(usual_norm, median_low(finite))
-    else:
-        return []
-    return [machine for machine, x in offers.items() if not math.isfinite(x.norm) or 0 < limit < x.norm]
 
 
 def _has_overflowed(offer: Gradients) -> bool:
@@ -127,48 +112,6 @@ def _confirms(recomputed: Gradients, suspect: Gradients) -> bool:
     return recomputed.norm * recomputed.fraction >= _AGREEMENT * suspect.norm * suspect.fraction
 
 
-def is_each_once(offers: Offers) -> bool:
-    """Return whether the machines agree on the micro-batches of the step, and none of those is there twice."""
-    counts = {offer.count for offer in offers.values()}
-    units = {offer.tokens is None for offer in offers.values() if offer.fraction}
-    if len(counts) > 1 or len(units) > 1:
-        return False
-    coverage: dict[int, float] = {}
-    for offer in offers.values():
-        for index in offer.micro_batches:
-            coverage[index] = coverage.get(index, 0.0) + offer.fraction * offer.count / len(offer.micro_batches)
-    return all(fraction < 1 or math.isclose(fraction, 1) for fraction in coverage.values())
-
-
-def have_same_inputs(offers: Offers) -> bool:
-    """Return whether scripts that each run the whole loop agree on what its micro-batches are."""
-    by_source: dict[str, list[tuple[float, ...]]] = {}
-    for offer in offers.values():
-        if offer.inputs:
-            by_source.setdefault(offer.noise_source, []).append(offer.inputs)
-    by_micro_batch = (numbers for alike in by_source.values() for numbers in zip(*alike, strict=False))
-    return all(max(numbers) - min(numbers) < _ROUNDING for numbers in by_micro_batch)
-
-
-def find_unequal_choice(offers: Offers, returned: frozenset[int]) -> str | None:
-    """Return what scripts with slices have chosen differently, as by their own counts of samples or by their losses.
-
-    A script that has ``returned`` may get its rate only just before its update, so the rounds compare that one.
-    """
-    for pair in combinations(offers, 2):
-        one, other = (offers[machine] for machine in pair)
-        if returned.isdisjoint(pair) and _differ(one.rates, other.rates):
-            return "learning rates"
-        if one.micro_batches == other.micro_batches and _differ(one.factors, other.factors):
-            return "factors for their loss"
-    return None
-
-
-def _differ(one: Sequence[float | None], other: Sequence[float | None]) -> bool:
-    pairs = zip(one, other, strict=True) if len(one) == len(other) else ()
-    return any(a is not None and b is not None and not math.isclose(a, b, rel_tol=_LAST_BITS) for a, b in pairs)
-
-
 def select_summands(offers: Offers) -> Offers:
     """Return those that make up the sum. If some machines have the whole batch, the others' slices are in it."""
     whole = {machine: offer for machine, offer in offers.items() if offer.is_whole and offer.fraction}
@@ -181,22 +124,10 @@ def has_mixed_batches(offers: Offers) -> bool:
     return any(one.micro_batches == other.micro_batches and one.is_whole != other.is_whole for one, other in pairs)
 
 
-def add_fractions(offers: Offers) -> float:
-    fraction = math.fsum(offer.fraction for offer in offers.values())
-    return 1.0 if math.isclose(fraction, 1) else fraction
-
-
 def find_coverage(offers: Offers) -> float:
     """Return how much of the step's samples the sum has. One whole batch of a plain loop has all."""
     is_whole = any(offer.is_whole and offer.fraction and not offer.count for offer in offers.values())
     return 1.0 if is_whole else add_fractions(offers)
-
-
-def find_denominator(offers: Offers) -> float:
-    """Return what the sum is divided by. If samples are missing, the result is a mean over the others."""
-    weighted = (offer for offer in offers.values() if offer.fraction or not offer.count)
-    tokens = [offer.tokens for offer in weighted if offer.tokens is not None]
-    return (math.fsum(tokens) if tokens else add_fractions(offers)) or 1.0
 
 
 def unchecked_suspect(machine: int, finding: str) -> Disagreement:

@@ -6,8 +6,9 @@ from collections.abc import Callable
 from typing import Final
 
 from stretto.hooks.messages.gradients import Gradients
+from stretto.hooks.messages.offers import Offers
 from stretto.hooks.shared.reasons import Cause, because
-from stretto.hooks.shared.tiles import EXACT, Precision, Tiles
+from stretto.hooks.shared.tiles import EXACT
 from stretto.joined.protocol import events
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.policy import candidates, choice, constants, costs
@@ -20,10 +21,9 @@ from stretto.joined.protocol.policy.values import (
     Permissions,
     UpdateWork,
 )
-from stretto.joined.protocol.ports import GradientBuffer, Group, Host
+from stretto.joined.protocol.ports import Group, Host, Transfers
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig, RunState
 from stretto.joined.protocol.sharing import ProbedLink
-from stretto.joined.protocol.sync.contributions import Offers
 
 # A probe grows by this factor between these sizes, until it takes this long beyond many times the latency.
 _GROWTH: Final = 4
@@ -32,17 +32,16 @@ _MAX_BYTES: Final = 16 << 20
 _PROBE_SECONDS: Final = 0.25
 _PROBE_LATENCIES: Final = 10
 _STEPS_UNTIL_TIMED: Final = 5
-_TILE_NUMEL: Final = 64
 _BYTES_PER_WEIGHT: Final = {EXACT: 4.0, 8: 1.1, LEAST_BITS: 0.6}
 
 
 class LinkMonitor:
     """The probes of one machine. ``config`` returns that of the run."""
 
-    def __init__(self, host: Host, group: Group, gradients: GradientBuffer, config: Callable[[], RunConfig]) -> None:
+    def __init__(self, host: Host, group: Group, transfers: Transfers, config: Callable[[], RunConfig]) -> None:
         self._host = host
         self._group = group
-        self._gradients = gradients
+        self._transfers = transfers
         self._config = config
 
     def must_begin(self, state: RunState, offers: Offers, machines: int) -> bool:
@@ -82,7 +81,7 @@ class LinkMonitor:
         least = candidates.least_bits(all_reduces, orthogonalizes=orthogonalizes)
         if named:
             return events.choose_bits(state, max(least, named), {})
-        return events.limit_bits(state, EXACT if self._gradients.is_in_memory else least)
+        return events.limit_bits(state, EXACT if self._transfers.is_in_memory else least)
 
     def probe(self, state: RunState, machines: int, step: int, weights: int = 0) -> RunState:
         """Measure the rate. A machine that trains alone offers no gradients, but its weights tell if they grow."""
@@ -92,11 +91,11 @@ class LinkMonitor:
             sizes = sizes if sizes and guessed[EXACT] <= 2 * sizes[EXACT] else guessed
             state = events.note_sizes(state, sizes)
         link = ProbedLink(machines, step)
-        if self._gradients.is_in_memory:
+        if self._transfers.is_in_memory:
             link = ProbedLink(machines, step, constants.MEMORY_RATE / machines, overlaps=False)
         elif machines > 1 and (nbytes := state.all_reduce.sizes[EXACT]) >= _MIN_BYTES:
             link = ProbedLink(machines, step, *self._time_sums(nbytes, state.delay))
-            self._gradients.note_link(state.delay, link.rate)
+            self._transfers.note_link(state.delay, link.rate)
         return events.note_link(state, link)
 
     def _time_sums(self, most_bytes: int, latency: float) -> tuple[float, float]:
@@ -107,8 +106,7 @@ class LinkMonitor:
         total = 0.0
         for nbytes in reversed(probes):
             begun = self._host.now()
-            tiles = Tiles(_TILE_NUMEL, 1, max(1, nbytes // (4 * _TILE_NUMEL)))
-            self._gradients.all_reduce(None, [((tiles,),)], Precision(), len(self._group.labels))
+            self._transfers.probe(nbytes)
             seconds = min(gather(self._group, self._host.now() - begun, float).values()) + latency
             total += seconds
             if seconds > _PROBE_SECONDS + _PROBE_LATENCIES * latency:
@@ -129,6 +127,5 @@ def set_exchange(state: RunState, measured: Measurements, chosen: Candidate) -> 
 
 def count_bytes(*offers: Gradients) -> dict[int, int]:
     """Return the size of their sum, by bits."""
-    offer = max(offers, key=lambda offer: len(offer.tiles))
-    all_tiles = [tiles for own in offer.tiles for bucket in own for tiles in bucket]
-    return {bits: Precision(bits, offer.is_double).count_bytes(*all_tiles) for bits in ALL_BITS}
+    by_rank = max((offer.sizes for offer in offers), key=len)
+    return {bits: sum(sizes.by_bits[bits] for sizes in by_rank) for bits in ALL_BITS}

@@ -1,28 +1,29 @@
-"""The all-reduce of one step: whose gradients count, their sum, and what the run learns from it."""
+"""An all-reduce that the ranks bring to their machines: whose gradients count, and what the run learns from it."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
 from typing import Final
 
 from msgspec import structs
 
 from stretto.errors import Disagreement
-from stretto.hooks.messages.gradients import Gradients, Grant, Proceed
+from stretto.hooks.messages.gradients import Gradients, Proceed
+from stretto.hooks.messages.offers import Offers, conclude, find_unequal_choice, have_same_inputs, is_each_once
 from stretto.hooks.shared.reasons import Cause, Reason, because
-from stretto.hooks.shared.seeds import derive_seed
-from stretto.hooks.shared.tiles import EXACT, Precision, TileLayout
+from stretto.hooks.shared.tiles import EXACT, Precision
 from stretto.joined.protocol import events
 from stretto.joined.protocol.attendance import can_catch_up, find_done, is_active
 from stretto.joined.protocol.machine_use import MachineUse
-from stretto.joined.protocol.ports import GradientBuffer, Group, Script
+from stretto.joined.protocol.ports import Group, Script
 from stretto.joined.protocol.replicas import ReplicaEvent, ReplicaState
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Status
-from stretto.joined.protocol.sync import contributions, early_sums
-from stretto.joined.protocol.sync.contributions import Offers
+from stretto.joined.protocol.sync import contributions
 from stretto.joined.protocol.sync.link_monitor import LinkMonitor
+from stretto.joined.protocol.sync.sum_plans import SumPlans
 
 _NEARLY_EQUAL: Final = 1e-6
 """The sums of such weights differ by at most this fraction of their norm."""
@@ -30,7 +31,7 @@ _DECLINED: Final = Proceed(is_reduced=False, needs_sync=True)
 
 
 class GradientReducer:
-    """All-reduces the gradients that the scripts offer.
+    """Judges the gradients that the scripts offer.
 
     The scripts keep their own gradients until all machines have the result. So a failed all-reduce is repeated.
     ``config`` returns that of the run, and ``dismiss`` ends the script of a machine for good.
@@ -39,17 +40,15 @@ class GradientReducer:
     def __init__(
         self,
         group: Group,
-        gradients: GradientBuffer,
+        plans: SumPlans,
         config: Callable[[], RunConfig],
         link: LinkMonitor,
         dismiss: Callable[[int, Reason], None],
     ) -> None:
-        self._early: dict[object, list[int]] = {}
-        """Where the latest early sum is, by what it is a sum of."""
         self._link = link
         self._dismiss = dismiss
         self._group = group
-        self._gradients = gradients
+        self._plans = plans
         self._config = config
 
     def decline_stray(self, state: RunState, status: Status, script: Script | None) -> Status:
@@ -67,7 +66,7 @@ class GradientReducer:
         return structs.replace(status, gradients=None)
 
     def run(self, state: RunState, statuses: Sequence[Status], script: Script | None) -> RunState:
-        """All-reduce the gradients of the waiting scripts, and return the new state. All machines call it together."""
+        """Answer the offers of the waiting scripts, and return the new state. All machines call it together."""
         waiting = _find_offers(statuses)
         if state.round and self._is_required and self._dismiss_other_precision(state, waiting):
             return state
@@ -96,36 +95,20 @@ class GradientReducer:
             state = events.deviate(state, because(Cause.UNEQUAL_START))
         state = self._link.limit_bits(state, offers)
         counted = contributions.select_summands(verdict.counted)
-        denominator = contributions.find_denominator(counted)
-        senior = offers[_find_senior(state, offers)]
-        scaler = senior.scaler
-        factor = (scaler.scale if scaler else 1.0) / denominator
-        may_grant = self._may_grant(state, offers, counted)
-        if is_granted := may_grant and _have_same_grant(offers):
-            self._early = {}
-        elif not self._reduce(state, len(statuses), counted, script, factor):
-            return state
+        precision = _find_precision(state, counted)
+        senior = _find_senior(state, offers)
+        if not _hold_sum(offers, counted, precision):
+            return self._plans.start_sum(
+                state, statuses, offers, script, summands=counted, precision=precision, senior=senior
+            )
 
         absent = state.replicas.keys() - waiting.keys() - find_done(statuses)
         after = _count(events.change_replicas(state, dict.fromkeys(absent, ReplicaEvent.MISSED_STEP)), verdict)
-        loss = sum(offer.loss for offer in counted.values()) / denominator
         needs_round = _needs_round(state, after, statuses) or _may_spoil_weights(counted)
-        seed = derive_seed(senior.seed, senior.global_step, senior.ordinal)
-        order = Proceed(
-            loss=loss,
-            scaler=scaler,
-            seed=seed,
-            needs_sync=needs_round,
-            factor=factor if is_granted else None,
-            grant=Grant(senior.global_step, senior.ordinal, frozenset(offers)) if may_grant else None,
-        )
-        _answer(script, order)
+        may_stand = not needs_round and after.all_reduce.all_reduces == state.all_reduce.all_reduces
+        after, plan = self._plans.plan_next(after, statuses, offers, script, senior=senior, may_stand=may_stand)
+        _answer(script, replace(conclude(counted, offers[senior]), needs_sync=needs_round, plan=plan))
         return after
-
-    def _may_grant(self, state: RunState, offers: Offers, counted: Offers) -> bool:
-        """Return whether each of these scripts has one rank, which adds up the exact gradients of them all."""
-        is_in_memory = self._gradients.is_in_memory and _find_precision(state, counted).bits == EXACT
-        return is_in_memory and len(counted) == len(offers) and all(offer.ranks == 1 for offer in offers.values())
 
     def _leave_out(self, verdict: contributions.Judgment) -> None:
         for machine in verdict.faulty:
@@ -171,43 +154,6 @@ class GradientReducer:
             return events.note_obstacle(state, reason)
         return None
 
-    def _reduce(self, state: RunState, machines: int, offers: Offers, script: Script | None, factor: float) -> bool:
-        """Give the script the sum times ``factor``. Return False if a machine or a script has failed meanwhile."""
-        early = self._early.get(_identify(state, offers)) if all(x.is_sent for x in offers.values()) else None
-        self._early = {}
-        if (offsets := early or self._sum(state, machines, offers, script)) is None:
-            return False
-        if script is not None:
-            self._gradients.hand_out(script, offsets, _find_precision(state, offers), factor)
-        return True
-
-    def sum_early(self, state: RunState, statuses: Sequence[Status], script: Script | None) -> list[Status] | None:
-        """Sum during the backward passes, if the step looks ordinary. The final offers decide whether that counts.
-
-        Returns:
-            The statuses with the final offers, if these have all come with the sum.
-        """
-        waiting = _find_offers(statuses)
-        script = _if_among(script, [machine for machine, offer in waiting.items() if offer.is_early])
-        are_alike = len({(x.global_step, x.ordinal, x.is_early) for x in waiting.values()}) == 1
-        is_whole = are_alike and _have_same_parameters(waiting) and contributions.add_fractions(waiting) == 1
-        self._early = {}
-        if not is_whole or self._link.must_begin(state, waiting, len(statuses)):
-            early_sums.release(script)
-            return None
-        precision = _find_precision(state, waiting)
-        offsets, final = early_sums.run(self._gradients, script, _find_tiles(waiting), precision, len(statuses))
-        if offsets is not None:
-            self._early[_identify(state, waiting)] = offsets
-        if final.keys() != waiting.keys():
-            return None
-        return [structs.replace(s, gradients=final[s.machine]) if s.machine in waiting else s for s in statuses]
-
-    def _sum(self, state: RunState, machines: int, offers: Offers, script: Script | None) -> list[int] | None:
-        precision = _find_precision(state, offers)
-        found = self._gradients.all_reduce(_if_among(script, offers), _find_tiles(offers), precision, machines)
-        return None if found is None else found.offsets
-
 
 def _find_offers(statuses: Sequence[Status]) -> dict[int, Gradients]:
     return {s.machine: s.gradients for s in statuses if s.machine is not None and s.gradients}
@@ -222,14 +168,10 @@ def _should_go_apart(state: RunState, statuses: Sequence[Status], waiting: Offer
     return are_alike and all(offer.can_go_alone for offer in offers)
 
 
-def _find_tiles(offers: Offers) -> tuple[TileLayout, ...]:
-    return max((offer.tiles for offer in offers.values()), key=len)
-
-
-def _have_same_grant(offers: Offers) -> bool:
-    """Return whether all scripts of the last sum, and no others, have already written their gradients."""
-    grant, *others = {offer.grant for offer in offers.values()}
-    return grant is not None and not others and grant.machines == offers.keys()
+def _hold_sum(offers: Offers, summands: Offers, precision: Precision) -> bool:
+    """Return whether all these scripts hold the same sum, and it is the one that the step needs."""
+    held, *others = {offer.held for offer in offers.values()}
+    return held is not None and not others and (held.summands, held.precision) == (frozenset(summands), precision)
 
 
 def _find_precision(state: RunState, offers: Offers) -> Precision:
@@ -239,21 +181,15 @@ def _find_precision(state: RunState, offers: Offers) -> Precision:
     return Precision(EXACT if may_be_repaired else state.all_reduce.bits, is_double)
 
 
-def _identify(state: RunState, offers: Offers) -> object:
-    """A machine process that joins knows of no early sum, but it joins only in a round."""
-    summands = frozenset((machine, x.global_step, x.ordinal, x.micro_batches) for machine, x in offers.items())
-    return state.round, _find_precision(state, offers), summands
-
-
 def _count(state: RunState, verdict: contributions.Judgment) -> RunState:
     offers = verdict.counted
     step = next(iter(offers.values())).global_step
     reasons = [offer.deviation for offer in offers.values() if offer.deviation]
     reasons += [because(Cause.DOUBTFUL_GRADIENTS, machine, step) for machine in verdict.doubtful]
     summands = contributions.select_summands(offers)
-    if not contributions.is_each_once(summands) or contributions.has_mixed_batches(summands):
+    if not is_each_once(summands) or contributions.has_mixed_batches(summands):
         reasons.append(because(Cause.MISMATCHED_MICRO_BATCHES, step))
-    if not contributions.have_same_inputs(offers):
+    if not have_same_inputs(offers):
         reasons.append(because(Cause.UNEQUAL_INPUTS, step))
     for reason in reasons:
         state = events.deviate(state, reason)
@@ -272,15 +208,15 @@ def _compare_choices(state: RunState, step: int, offers: Offers) -> RunState:
     # A GradScaler may have skipped a local step on one machine only. This all-reduce aligns their schedulers.
     follows_local_steps = state.all_reduce.step < step - 1
     returned = frozenset(offers) if follows_local_steps else state.sharing.returned
-    if (choice := contributions.find_unequal_choice(offers, returned)) is None:
+    if (choice := find_unequal_choice(offers, returned)) is None:
         return state
     return events.deviate(state, because(Cause.UNEQUAL_CHOICES, choice, step), is_grave=True)
 
 
 def _have_same_parameters(offers: Offers) -> bool:
-    """A machine whose ranks have equal gradients names their tiles only once."""
-    longest = _find_tiles(offers)
-    are_equal = all(longest in (offer.tiles, offer.tiles * offer.ranks) for offer in offers.values())
+    """A machine whose ranks have equal gradients names their sizes only once."""
+    longest = max((offer.sizes for offer in offers.values()), key=len)
+    are_equal = all(longest in (offer.sizes, offer.sizes * offer.ranks) for offer in offers.values())
     return are_equal and len({(offer.is_double, offer.positions) for offer in offers.values()}) == 1
 
 
