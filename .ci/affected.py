@@ -15,7 +15,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-SETTINGS = {"Makefile", "constraints.txt", "hatch_build.py", "pyproject.toml", "stretto/__init__.py"}
+SETTINGS = {"Makefile", "constraints.txt", "pyproject.toml", "stretto/__init__.py"}
 """These affect every test."""
 FEATURES = {"stretto.autotune", "stretto.parallel", "stretto.parameter_server", "stretto.streams"}
 """An agent loads these from higher layers; see stretto/core/features.py."""

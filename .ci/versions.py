@@ -301,12 +301,15 @@ def make_trial(name: str, folder: Path, uv: str, environ: Mapping[str, str]) -> 
 
 
 def build_wheel(folder: Path, uv: str, environ: Mapping[str, str]) -> Path:
-    """Build the wheel with the lowest version of the build backend."""
+    """Build the wheel with the lowest version of the build backend. It must be pure Python."""
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
     (folder / "backend.txt").write_text("\n".join(map(lowest, PYPROJECT["build-system"]["requires"])))
     run("wheel", [uv, "build", "--wheel", "-b", folder / "backend.txt", "-o", folder], ROOT, environ)
-    return next(folder.glob("*.whl"))
+    (wheel,) = folder.glob("*.whl")
+    if not wheel.name.endswith("-py3-none-any.whl"):
+        sys.exit(f"{wheel.name} is not pure Python")
+    return wheel
 
 
 def main() -> int:

@@ -1,4 +1,4 @@
-"""The version number, the changelog, the compatibility page and SECURITY.md agree with the code."""
+"""The version number, the changelog, the compatibility page and SECURITY.md agree with the code and its build."""
 
 from __future__ import annotations
 
@@ -23,6 +23,14 @@ VERSION = tomllib.loads(read("pyproject.toml"))["project"]["version"]
 def test_the_changelog_begins_with_this_version_and_has_one_section_for_each() -> None:
     versions = re.findall(r"^## (\S+)", read("CHANGELOG.md"), re.M)
     assert versions[0] == VERSION and len(set(versions)) == len(versions)
+
+
+def test_the_wheel_is_pure_python_because_its_build_only_copies_the_package() -> None:
+    settings = tomllib.loads(read("pyproject.toml"))
+    assert settings["build-system"]["build-backend"] == "hatchling.build"
+    build = settings["tool"]["hatch"]["build"]
+    assert "hooks" not in build
+    assert build["targets"]["wheel"] == {"packages": ["stretto"]}
 
 
 def test_the_compatibility_page_has_the_formats_of_this_version() -> None:

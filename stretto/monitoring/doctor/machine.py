@@ -14,7 +14,6 @@ import psutil
 import torch
 from msgspec import Struct
 
-from stretto.core import native
 from stretto.core.devices import device_name
 from stretto.core.linux import usable_cores
 from stretto.errors import StrettoError
@@ -52,7 +51,6 @@ class MachineInfo(Struct, frozen=True, kw_only=True):
         congestion: congestion controls that TCP may use.
         secret: why the machine has no valid secret; "" if it has one.
         gpus: the device and the name of each GPU that PyTorch sees.
-        no_kernels: why the inner loops in C are not in use; "" if they are.
     """
 
     address: str
@@ -67,7 +65,6 @@ class MachineInfo(Struct, frozen=True, kw_only=True):
     congestion: list[str]
     secret: str
     gpus: tuple[str, ...] = ()
-    no_kernels: str = ""
 
 
 def inspect_machine(peer: str | None, environ: Mapping[str, str]) -> MachineInfo:
@@ -95,7 +92,6 @@ def inspect_machine(peer: str | None, environ: Mapping[str, str]) -> MachineInfo
         congestion=_read(_IPV4 / "tcp_allowed_congestion_control").split(),
         secret=_check_secret(environ),
         gpus=_gpus(),
-        no_kernels=native.why_unused(),
     )
 
 
@@ -117,14 +113,6 @@ def machine_findings(info: MachineInfo, *, alone: bool) -> Iterator[Finding]:
         yield Finding("ok", f"GPUs: {', '.join(info.gpus)}; --agents gpu starts an agent for each")
     else:
         yield Finding("ok", "torch sees no GPU, so agents train on the CPU")
-    if info.no_kernels:
-        yield Finding(
-            "note",
-            f"PyTorch does the work of the inner loops in C, with the same results but slower: {info.no_kernels}",
-            "they are compiled if Stretto is installed from its sources with a C compiler (cc)",
-        )
-    else:
-        yield Finding("ok", "the inner loops in C are in use")
     yield from _check_memory(info)
     if "bbr" not in info.congestion and not alone:
         yield Finding(
