@@ -278,6 +278,19 @@ def lightning(epochs=2, batch=2, accumulate=4, steps=-1, **fate):
     module.net.save(steps=training.global_step)
 
 
+def saves_early():
+    """Its last steps follow its only checkpoint, and the model is freed before the script ends."""
+    net = Net()
+    optimizer = torch.optim.SGD(net.parameters(), 0.01)
+    for step, index in zip(range(1, 26), DataLoader(range(SAMPLES), 4), strict=False):
+        optimizer.zero_grad()
+        net(index)["loss"].backward()
+        optimizer.step()
+        if step == 20:
+            Path(f"out-{MACHINE}").mkdir(exist_ok=True)
+            torch.save(net.state_dict(), f"out-{MACHINE}/checkpoint.pt")
+
+
 if __name__ == "__main__":
     MACHINE = sys.argv[2]
     if "FORKED" in os.environ and MACHINE != "alone":  # (a fork runs no sitecustomize)

@@ -305,3 +305,8 @@ def test_the_terminal_follows_the_leader_and_tells_why_another_script_has_failed
     ended = join("talks", ALL_REDUCE, "--restarts=0", machines=3, file=SCRIPTS, shows_all=False)
     assert "0| step 1\n" in ended.said and "1| step 1\n" not in ended.said and "2| step 1\n" not in ended.said
     assert "2| no more data" in ended.said and "1| step 75\n" in ended.said
+
+
+def test_a_checkpoint_that_further_steps_have_followed_does_not_pass_for_the_final_model(join):
+    ended = join("saves_early", ALL_REDUCE, "--output=out-{machine}", file=SCRIPTS)
+    assert ended.code == 0 and "lacks the final model" in ended.said

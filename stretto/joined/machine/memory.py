@@ -90,6 +90,10 @@ class SharedMemory:
         return applied_sums.read(self._header)
 
     @property
+    def applied_at(self) -> float:
+        return applied_sums.read_time(self._header)
+
+    @property
     def sum_wait(self) -> tuple[float, float] | None:
         waited = self._header[SUM_SECONDS]
         return (float(waited), float(self._header[COMPUTING_SECONDS])) if waited else None

@@ -83,7 +83,6 @@ class RunningScript:
         files: None unless it shares its paths with other copies of ``--local``.
         files_of_set_up, files_of_training: what the first start of a default run has created, once it has ended.
         replaced_files: the earlier files that it has replaced or deleted, once it has ended.
-        released_at: when its ranks last went on after a sync point or an all-reduce, by ``time.monotonic``.
     """
 
     def __init__(
@@ -117,7 +116,7 @@ class RunningScript:
         self._shortcuts = ShortcutFailures()
         self._has_micro_batches = False
         self._is_terminated = False
-        self.released_at = time.monotonic()
+        self._released_at = time.monotonic()
         self.replaced_files: set[Path] = set()
         self.files_of_set_up: list[Path] = []
         self.files_of_training: list[Path] = []
@@ -470,7 +469,7 @@ class RunningScript:
         self.report = None
         self._life.on_release()
         self._memory.reset_steps()
-        self.released_at = time.monotonic()
+        self._released_at = time.monotonic()
         self._release(order)
 
     def _release(self, order: Release, ports: Sequence[socket.socket] = ()) -> None:
@@ -503,6 +502,11 @@ class RunningScript:
         return self._memory.applied_sums
 
     @property
+    def released_at(self) -> float:
+        """When its ranks last went on after a sync point or an all-reduce, by ``time.monotonic``."""
+        return max(self._released_at, self._memory.applied_at)
+
+    @property
     def sum_wait(self) -> tuple[float, float] | None:
         return self._memory.sum_wait if self.exit_code is None else None
 
@@ -514,7 +518,7 @@ class RunningScript:
 
     def proceed(self, order: Proceed | ApplySum) -> None:
         self._life.on_release(self._memory.steps)
-        self.released_at = time.monotonic()
+        self._released_at = time.monotonic()
         self._release(order)
 
     def interrupt(self) -> None:
