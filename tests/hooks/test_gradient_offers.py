@@ -7,6 +7,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from stretto.hooks.script.gradients.layout import find_layout
+from stretto.hooks.script.gradients.transfer import Transfer
 
 
 @pytest.fixture(autouse=True)
@@ -56,6 +57,23 @@ def test_any_write_through_data_after_an_early_send_counts(rank, edit, bits):
     edit(wanted := p.detach().clone())
     assert rank.written == [0, 1, 2, 3] * 2
     assert (p.grad - wanted).norm() <= (bits == 4) * 0.2 * wanted.norm()
+
+
+def test_an_error_inside_an_early_send_reaches_the_script_and_nothing_of_that_transfer_counts(rank, monkeypatch):
+    rank.step()
+    rank.step()
+
+    def fail(transfer):
+        if transfer.written:
+            raise TimeoutError
+
+    with monkeypatch.context() as patch, pytest.raises(TimeoutError):
+        patch.setattr(Transfer, "flush", fail)
+        rank.step()
+    rank.end_backward()
+    offers = len(rank.offers)
+    rank.step()
+    assert rank.offers[offers].held is None and all(torch.equal(p.grad, p) for p in rank.weights)
 
 
 def test_a_round_between_the_pass_and_its_all_reduce_loses_no_bucket(rank):

@@ -74,6 +74,9 @@ class OfferingRank:
         self._exchange.before_sync()
         self._memory.zero_()
 
+    def end_backward(self):
+        self._exchange.end_backward()
+
     def _square_weights(self):
         return sum(p.square().sum() for p in self.weights) / 2
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
 from typing import Any
@@ -48,6 +49,9 @@ class EarlySend:
 
     Args:
         find_weight: returns the factor on the gradients. It may read the scale of a ``GradScaler`` from the device.
+
+    Attributes:
+        has_failed: whether an error has left the transfer in an unknown state.
     """
 
     def __init__(
@@ -57,7 +61,7 @@ class EarlySend:
         self._summand = summand
         self._find_weight = find_weight
         self._clock = clock
-        self._has_failed = False
+        self.has_failed = False
         parameters = summand.trained.parameters
         devices = {p.device for p in parameters if not p.is_cpu}
         self._streams = SideStreams(devices)
@@ -86,7 +90,8 @@ class EarlySend:
                 if not buckets:
                     self._streams.wait()
                     return
-                self._send(buckets)
+                with suppress(Exception):  # Memory may be short beside the activations. Other errors recur later.
+                    self._send(buckets)
 
     @unrecorded
     @without_dispatch_modes()
@@ -95,11 +100,12 @@ class EarlySend:
         try:
             if not self._transfer.written:
                 self._summand.weight = self._find_weight()
-            while self._transfer.written < buckets and not self._has_failed:
+            while self._transfer.written < buckets and not self.has_failed:
                 self._transfer.write_next()
                 self._transfer.flush()
-        except Exception:  # Memory may be short beside the activations. Any other error recurs after the pass.
-            self._has_failed = True
+        except BaseException:
+            self.has_failed = True
+            raise
 
     def stop(self) -> None:
         """Wait until the device has ended the pass, whose time belongs to the step."""

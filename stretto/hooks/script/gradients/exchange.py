@@ -183,14 +183,13 @@ class GradientExchange:
             try:
                 with self._connect().closing_on_error():
                     self._early.stop()
+                if self._early.has_failed:
+                    self._discard_transfer()
             finally:
                 self._early = None
 
     def _write(self, trained: TrainedParameters, weight: float, *, has_samples: bool) -> GradientSummand | None:
-        """With a plan, write all buckets that have not left yet, and return them.
-
-        Gradients that change after they have left must travel twice, so early sends are then tried ever more rarely.
-        """
+        """With a plan, write all buckets that have not left yet, and return them."""
         self._pause_left = max(0, self._pause_left - 1)
         if (transfer := self._begin_transfer(trained)) is None:
             return None
@@ -202,9 +201,13 @@ class GradientExchange:
             transfer.write_rest()
         if has_same_weight and not summand.has_changed:
             return summand
+        self._discard_transfer()
+        return None
+
+    def _discard_transfer(self) -> None:
+        """The gradients must then travel twice, so early sends are tried ever more rarely."""
         self._pause = self._pause_left = 4 * self._pause
         self._sums.drop_plan()
-        return None
 
     def _offer(self, offer: Gradients, trained: TrainedParameters, weight: float) -> Proceed:
         """Wait for the communicator and for the machine process, until the gradients are those of the answer."""
