@@ -26,6 +26,7 @@ from stretto.errors import PeerLost, UsageError
 from stretto.hooks.messages.transfers import Arrived, Begin, Range, Request, Routes, Send, SendOffer
 from stretto.membership.messages import View
 
+_MAX_UNREADABLE: Final = 3
 _ACKNOWLEDGMENT: Final = (torch.empty(0, dtype=torch.uint8, device="cpu"),)
 
 
@@ -144,6 +145,8 @@ class GradientTransfers:
         """Those of the present world, by label."""
         self._revoked = 0
         """All plans up to this one are."""
+        self._unreadable: set[int] = set()
+        """The plans of this world that have failed because the memory of another copy could not be opened."""
         self._running: dict[RankPort, tuple[_Transfer, Cancel]] = {}
         self._stop_listening: Cancel | None = None
 
@@ -151,6 +154,7 @@ class GradientTransfers:
         """Any plan that another member may have is from ``latest_round``, or from an earlier one."""
         self._ranks = {agent.label: rank for rank, agent in enumerate(view.agents)}
         self._revoked = latest_round
+        self._unreadable = set()
 
     def leave_world(self) -> None:
         self._ranks = {}
@@ -200,7 +204,9 @@ class GradientTransfers:
 
     def _on_end(self, port: RankPort, plan: int, _: object, error: BaseException | None) -> None:
         self._end(port)
-        if isinstance(error, PeerLost | UsageError):  # (the memory of a copy that has died cannot be opened)
+        if isinstance(error, UsageError):  # The copy may have died. But then no further plans follow in this world.
+            self._unreadable.add(plan)
+        if isinstance(error, PeerLost | UsageError) and len(self._unreadable) < _MAX_UNREADABLE:
             self.revoke(plan)
         elif error is not None:
             self._fail(error)
