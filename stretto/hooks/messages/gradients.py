@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import TypeAlias
 
 from ..encoding import Message
 from ..shared.reasons import Reason
@@ -33,14 +34,34 @@ class GradientSizes(Message):
 
 
 @dataclass(frozen=True)
+class SummandMeasures(Message):
+    """What the check of quantization needs to know of a rank's weighted gradients.
+
+    Attributes:
+        int8, int4: the squared norm of the error that this precision causes.
+        sketch: a random projection that keeps distances. It is the same one on all machines.
+    """
+
+    int8: float
+    int4: float
+    sketch: tuple[float, ...]
+
+    @property
+    def errors(self) -> dict[int, float]:
+        return {8: self.int8, 4: self.int4}
+
+
+@dataclass(frozen=True)
 class Routine(Message):
     """What ranks need to judge an all-reduce themselves. ``AllReduceState`` explains the last three.
 
     Attributes:
         senior: the machine whose seed counts.
+        next_check: the step from which on the machine processes want to check the quantization.
     """
 
     senior: int
+    next_check: int | None
     all_reduces: int
     usual_norm: float
     late_sums: int
@@ -132,6 +153,7 @@ class Gradients(Message):
         is_sent: whether most of its buckets have left during the backward pass.
         has_news: whether the machine processes must see this offer.
         held: the sum that it has of these very gradients.
+        measures: after :class:`MeasureSummand`.
     """
 
     rank: int = 0
@@ -168,6 +190,7 @@ class Gradients(Message):
     is_sent: bool = False
     has_news: bool = False
     held: HeldSum | None = None
+    measures: SummandMeasures | None = None
 
 
 @dataclass(frozen=True)
@@ -180,6 +203,11 @@ class StartSum(Message):
 @dataclass(frozen=True)
 class ApplySum(Message):
     """Apply the held sum as an ordinary one."""
+
+
+@dataclass(frozen=True)
+class MeasureSummand(Message):
+    """Make the same offer again, with its ``measures``."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -209,3 +237,7 @@ class Proceed(Message):
     needs_sync: bool = False
     factor: float | None = None
     plan: SumPlan | None = None
+
+
+Reply: TypeAlias = Proceed | StartSum | ApplySum | MeasureSummand
+"""The answer to an offer."""

@@ -29,6 +29,8 @@ def are_ordinary(offers: Offers, plan: SumPlan, usual_norm: float) -> bool:
     if len({(x.global_step, x.ordinal, x.steps, x.count, x.is_whole, x.scaler) for x in found}) > 1:
         return False
     first = next(iter(found))
+    if plan.routine.next_check is not None and first.global_step >= plan.routine.next_check:
+        return False
     has_usual_passes = first.ordinal < plan.routine.all_reduces == max(offer.all_reduces for offer in found)
     is_covered = add_fractions(offers) == 1 and not list_missing(offers) and is_each_once(offers)
     is_sound = all(math.isfinite(offer.norm) for offer in found) and not find_suspects(offers, usual_norm)

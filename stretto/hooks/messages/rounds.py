@@ -14,7 +14,7 @@ from ..encoding import Message
 from ..shared.assignments import Assignment
 from ..shared.reasons import Reason
 from .data import DataOrder, DataState, Shortfall
-from .gradients import ApplySum, Proceed, StartSum
+from .gradients import Reply
 from .leader import Briefing, Interrupt, RecordPiece, TrainingHistory
 
 HEADER_BYTES: Final = 4096
@@ -385,10 +385,8 @@ Order: TypeAlias = (
     | ReadState
     | RestoreStatistics
     | ListOptimizerState
-    | StartSum
-    | ApplySum
+    | Reply
     | Resume
-    | Proceed
     | Refuse
     | Briefing
     | TrainingHistory

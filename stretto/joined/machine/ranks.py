@@ -17,11 +17,11 @@ from typing import Final, TypeAlias, TypeVar
 
 from stretto.errors import UsageError
 from stretto.hooks.encoding import decode, encode
-from stretto.hooks.messages.gradients import ApplySum, Gradients, Proceed, StartSum
+from stretto.hooks.messages.gradients import Gradients, Proceed, Reply
 from stretto.hooks.messages.leader import Answer, Interrupt, Question
 from stretto.hooks.messages.rounds import Arrival, Order, Proposal, Refuse, Resume
 
-Release: TypeAlias = Resume | Proceed | StartSum | ApplySum | Interrupt
+Release: TypeAlias = Resume | Reply | Interrupt
 T = TypeVar("T", Arrival, Gradients)
 _PATIENCE: Final = 600.0
 """Seconds that the first rank at a sync point waits for the last one. They have just averaged their gradients."""

@@ -20,7 +20,7 @@ from stretto.core.logging import logger
 from stretto.errors import UsageError
 from stretto.hooks.encoding import decode
 from stretto.hooks.files.first_start import read_new_files
-from stretto.hooks.messages.gradients import AppliedSums, ApplySum, Gradients, Proceed, StartSum
+from stretto.hooks.messages.gradients import AppliedSums, ApplySum, Gradients, MeasureSummand, Proceed, StartSum
 from stretto.hooks.messages.leader import Answer, Briefing, Interrupt, Question, RecordPiece, TrainingHistory
 from stretto.hooks.messages.rounds import (
     Add,
@@ -516,7 +516,7 @@ class RunningScript:
         for port in ports:
             port.close()
 
-    def proceed(self, order: Proceed | ApplySum) -> None:
+    def proceed(self, order: Proceed | ApplySum | MeasureSummand) -> None:
         self._life.on_release(self._memory.steps)
         self._released_at = time.monotonic()
         self._release(order)

@@ -22,7 +22,7 @@ from stretto.joined.protocol.machine_use import MachineUse, StepTimes
 from stretto.joined.protocol.policy.values import DivisionDecision
 from stretto.joined.protocol.replicas import ReplicaEvent, ReplicaProgress
 from stretto.joined.protocol.run_state import MIN_INTERVAL, Cadence, RunState
-from stretto.joined.protocol.sharing import AllReduceState, PlanState, ProbedLink, Sharing, Suspicion
+from stretto.joined.protocol.sharing import AllReduceState, PlanState, ProbedLink, QuantizationCheck, Sharing, Suspicion
 
 
 class _PlainFields(TypedDict, total=False):
@@ -153,7 +153,7 @@ def note_datasets(state: RunState, datasets: tuple[Probe, ...], *, are_several: 
 def restart_count(state: RunState, sharing: Sharing) -> RunState:
     """The run counts its shared steps anew, as the furthest script does."""
     replicas = {machine: replace(own, reached=0, sent={}) for machine, own in state.replicas.items()}
-    return replace(state, sharing=sharing, global_step=0, replicas=replicas)
+    return replace(note_check(state, QuantizationCheck()), sharing=sharing, global_step=0, replicas=replicas)
 
 
 # The all-reduce
@@ -244,6 +244,10 @@ def choose_bits(state: RunState, bits: int, seconds: dict[int, float]) -> RunSta
 
 def limit_bits(state: RunState, least: int) -> RunState:
     return _update_all_reduce(state, least_bits=least, bits=max(least, state.all_reduce.bits))
+
+
+def note_check(state: RunState, check: QuantizationCheck) -> RunState:
+    return _update_all_reduce(state, check=check, bits=max(check.bits, state.all_reduce.bits))
 
 
 def note_link(state: RunState, link: ProbedLink) -> RunState:

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from stretto.core.user_messages import UserMessage
-from stretto.hooks.messages.gradients import AppliedSums, ApplySum, Gradients, Proceed, StartSum
+from stretto.hooks.messages.gradients import AppliedSums, ApplySum, Gradients, MeasureSummand, Proceed, StartSum
 from stretto.hooks.messages.leader import Answer, Briefing, Question, RecordPiece, TrainingHistory
 from stretto.hooks.messages.rounds import Resume, StateTensor
 from stretto.hooks.shared.first_steps import Mismatch
@@ -96,7 +96,7 @@ class Script(Protocol):
     @property
     def sum_wait(self) -> tuple[float, float] | None: ...
     def start_sum(self, order: StartSum, ports: Sequence[Any]) -> None: ...
-    def proceed(self, order: Proceed | ApplySum) -> None: ...
+    def proceed(self, order: Proceed | ApplySum | MeasureSummand) -> None: ...
     @property
     def question(self) -> Question | None: ...
 

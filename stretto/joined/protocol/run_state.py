@@ -160,6 +160,11 @@ class RunState(Struct, frozen=True, kw_only=True):
         return self.round > 0 or self.steps > 0
 
     @property
+    def least_bits(self) -> int:
+        """The fewest that the run may choose."""
+        return max(self.all_reduce.least_bits, self.all_reduce.check.at(self.global_step).bits)
+
+    @property
     def standing_plan(self) -> int:
         """The number of the plan with which the ranks may go on; 0 if a round has changed its bits or its members."""
         plan = self.all_reduce.plan

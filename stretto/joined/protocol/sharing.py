@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import math
+from typing import Final
 
 from msgspec import Struct
 
 from stretto.hooks.shared.assignments import Assignment, assignment_at
 from stretto.hooks.shared.reasons import Cause, Reason
 from stretto.hooks.shared.tiles import EXACT
+
+_FIRST_VALID_STEPS: Final = 32
 
 
 class Sharing(Struct, frozen=True, kw_only=True):
@@ -135,13 +138,33 @@ class PlanState(Struct, frozen=True):
     applied: int = 0
 
 
+class QuantizationCheck(Struct, frozen=True):
+    """The latest one (:mod:`~stretto.joined.protocol.sync.quantization_check`).
+
+    Attributes:
+        step, ordinal: its all-reduce.
+        bits: the fewest that it allows.
+        margins: by bits, a running mean of the variance of a batch's gradient over that of the error.
+    """
+
+    step: int = 0
+    ordinal: int = 0
+    next_step: int = 0
+    bits: int = 0
+    margins: dict[int, float] = {}
+
+    def at(self, step: int) -> QuantizationCheck:
+        """Return what still holds. A machine that trains alone makes no checks, and the noise grows meanwhile."""
+        return self if step <= max(2 * self.step, _FIRST_VALID_STEPS) else QuantizationCheck()
+
+
 class AllReduceState(Struct, frozen=True, kw_only=True):
     """What the run remembers of its all-reduces.
 
     Attributes:
         bits: to which gradients are rounded; 0 until that is chosen.
         sizes, seconds: by bits, the bytes of the gradients, and the time of an all-reduce if that is estimated.
-        least_bits: the fewest that the gradients tolerate.
+        least_bits: the fewest that the loop and its optimizer tolerate.
         late_sums: how many in a row have not overlapped a backward pass.
         rounded_steps: how many steps were rounded, by bits.
         obstacle: why the next round changes to local steps, or why an earlier one has. None again once it is gone.
@@ -165,6 +188,7 @@ class AllReduceState(Struct, frozen=True, kw_only=True):
     late_sums: int = 0
     link: ProbedLink = ProbedLink()
     plan: PlanState = PlanState()
+    check: QuantizationCheck = QuantizationCheck()
     rounded_steps: dict[int, int] = {}
     obstacle: Reason | None = None
     until: int | None = None

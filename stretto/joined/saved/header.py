@@ -26,7 +26,7 @@ from stretto.joined.protocol.machine_use import MachineUse
 from stretto.joined.protocol.replicas import ReplicaProgress, state_after_resume
 from stretto.joined.protocol.reporting.reasons import explain
 from stretto.joined.protocol.run_state import Cadence, RunConfig, RunState
-from stretto.joined.protocol.sharing import AllReduceState, PlanState, ProbedLink, Sharing
+from stretto.joined.protocol.sharing import AllReduceState, PlanState, ProbedLink, QuantizationCheck, Sharing
 from stretto.joined.saved import format as saved
 
 Worth: TypeAlias = tuple[bool, int]
@@ -193,6 +193,7 @@ def _from_saved(value: Any) -> Any:
             "late_sums": 0,
             "link": ProbedLink(),
             "plan": PlanState(),
+            "check": QuantizationCheck(),
             "usual_norm": 0.0,
             "suspects": {},
             "slices_unknown_loss": False,

@@ -13,10 +13,10 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
-from stretto.hooks.messages.gradients import AppliedSums, Gradients, Proceed
+from stretto.hooks.messages.gradients import AppliedSums, Gradients, Proceed, Reply
 from stretto.hooks.messages.leader import Answer, Question
 from stretto.hooks.messages.rounds import Resume
-from stretto.hooks.script.gradients.sums import Reply, Sums
+from stretto.hooks.script.gradients.sums import Sums
 from stretto.hooks.settings import Settings
 from stretto.hooks.step.controller import StepController
 from stretto.hooks.step.optimizer_calls import ParameterSet

@@ -11,10 +11,9 @@ from typing import TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from stretto.hooks.messages.gradients import AppliedSums, Gradients, StartSum
+from stretto.hooks.messages.gradients import AppliedSums, Gradients, Reply, StartSum
 from stretto.hooks.messages.leader import Answer, Briefing, Question, TrainingHistory
 from stretto.hooks.messages.rounds import Resume, StateTensor
-from stretto.hooks.script.gradients.sums import Reply
 from stretto.joined.machine.life_cycle import LifeCycle
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.layout import Slot

@@ -16,9 +16,8 @@ from typing import Final, cast
 import numpy as np
 
 from stretto.hooks.messages.data import DataState, Reading
-from stretto.hooks.messages.gradients import Gradients, Proceed
+from stretto.hooks.messages.gradients import Gradients, Proceed, Reply, SummandMeasures
 from stretto.hooks.messages.rounds import StepParts, Work
-from stretto.hooks.script.gradients.sums import Reply
 from stretto.hooks.shared.assignments import StepAssignment
 from stretto.hooks.shared.cycles import COMMON_STEPS, LEAST_STEPS, Turn, find_cycle, find_turn
 from stretto.hooks.step.values import EpochProgress
@@ -30,6 +29,8 @@ from stretto.simulation.joined.step_clock import StepClock
 from stretto.simulation.joined.training import COUNTING, ROUNDING, Step, ToySteps
 
 _CHANGES_EVERY: Final = 11
+_SKETCH_SIZE: Final = 64
+_QUANTIZATION_ERROR: Final = 0.01
 _LAST_BUCKET: Final = 0.01
 """The part of a step by which it follows the first one."""
 
@@ -271,7 +272,7 @@ class StepLoop:
         sums = command.sums
         if sums.plan is not None:
             (sums.transfer or sums.begin(ToySummand(command, sums.plan))).write_rest()
-        steps = sums.complete(offer, partial(ToySummand, command))
+        steps = sums.complete(offer, partial(ToySummand, command), partial(self._measure, offer))
         reply: Reply | None = None
         while True:
             try:
@@ -284,6 +285,13 @@ class StepLoop:
             else:
                 yield None
                 reply = command.reply
+
+    def _measure(self, offer: Gradients) -> SummandMeasures:
+        """The gradient of a batch is pure noise, with a variance of 1."""
+        sketch = np.eye(_SKETCH_SIZE)[self._command.machine % _SKETCH_SIZE] * offer.fraction**0.5
+        is_early = offer.global_step <= self._toy.early_steps
+        error = offer.fraction * (self._toy.early_error if is_early else _QUANTIZATION_ERROR)
+        return SummandMeasures(error / 256, error, tuple(sketch.tolist()))
 
     def _sync(self, *, before_save: bool = False) -> Pauses:
         command = self._command

@@ -74,6 +74,7 @@ class ToySteps:
         obstacle_at: the step from which on it cannot take turns; 0 for none. Its recipe may rule them out at once.
         first_turn: the step after which the default may take turns, since the real rule needs long runs; 0 keeps that.
         noise_scale: that of the gradients, which the script knows from that step on.
+        early_steps, early_error: in its first steps, the variance of the error of 4 bits over that of a batch.
     """
 
     recipe: Recipe
@@ -97,6 +98,8 @@ class ToySteps:
     obstacle_at: int = 0
     first_turn: int = 0
     noise_scale: float = 1000.0
+    early_steps: int = 0
+    early_error: float = 0.0
 
     @property
     def samples(self) -> int:

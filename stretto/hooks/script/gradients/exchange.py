@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 
 from ...data.rank_data import RankData
 from ...intercept.patch import Function
-from ...messages.gradients import Gradients, Proceed, ScalerState, SumPlan
+from ...messages.gradients import Gradients, Proceed, Reply, ScalerState, SumPlan
 from ...shared.generator_states import NoiseSource
 from ...shared.reasons import Cause, because
 from ...shared.torch_internals import (
@@ -31,11 +31,12 @@ from ..link.connection import MachineConnection
 from ..optimizers.momentum import orthogonalizes
 from ..timing import WorkClock
 from .early_send import EarlySend, OrderWatch
+from .measures import measure_summand
 from .noise import NoiseScale
 from .overflows import Overflows
 from .parameters import TrainedParameters, parameters_of
 from .summand import GradientSummand
-from .sums import Reply, Sums
+from .sums import Sums
 from .transfer import Transfer
 
 _FIRST_PAUSE: Final = 2
@@ -220,7 +221,7 @@ class GradientExchange:
             return summand
 
         connection = self._connect()
-        steps = self._sums.complete(offer, make_summand)
+        steps = self._sums.complete(offer, make_summand, partial(measure_summand, trained, weight))
         reply: Reply | None = None
         while True:
             try:

@@ -60,10 +60,10 @@ class GradientSummand:
 
     def write(self, bucket: int, out: Sections) -> None:
         """That waits for the device once."""
-        codec = self._find_codec(bucket)
+        codec = self.find_codec(bucket)
         staged = _stage(codec, out)
         checksums: list[Tensor] | None = [] if self.is_early else None
-        numbers = codec.encode(self._fetch(bucket), staged, self.weight, checksums)
+        numbers = codec.encode(self.fetch(bucket), staged, self.weight, checksums)
         is_last = bucket == len(self.tiles) - 1
         changes = self._find_changes(codec.device) if is_last else []
         found = _download(staged, out, torch.stack([*numbers, *changes]))
@@ -81,12 +81,12 @@ class GradientSummand:
     def _find_changes(self, device: torch.device) -> list[Tensor]:
         """A script may write through ``.data``, which leaves no other trace."""
         return [
-            torch.cat(self._find_codec(bucket).checksum(self._fetch(bucket))).ne(sent).any().to(device)
+            torch.cat(self.find_codec(bucket).checksum(self.fetch(bucket))).ne(sent).any().to(device)
             for bucket, sent in self._checksums.items()
         ]
 
     def add(self, bucket: int, tiles: Tiles, summands: Sequence[Sections], out: Sections) -> None:
-        codec = _find_codec(tiles, self._precision, self._find_codec(bucket).device)
+        codec = _find_codec(tiles, self._precision, self.find_codec(bucket).device)
         staged = _stage(codec, out)
         codec.add([self._upload(codec, sections) for sections in summands], staged)
         _download(staged, out, staged[0][:0])
@@ -100,7 +100,7 @@ class GradientSummand:
         for number in self.layout.flat_tensors:
             targets[number] = None if (x := sums[number]) is None else x.contiguous()
         for bucket, (pieces, parts) in enumerate(zip(self.layout.pieces, summands, strict=True)):
-            codec = self._find_codec(bucket)
+            codec = self.find_codec(bucket)
             out = [None if (x := targets[piece.tensor]) is None else piece.of(x) for piece in pieces]
             codec.decode([self._upload(codec, sections) for sections in parts], out, factor)
         for p, total, target in zip(parameters, sums, targets, strict=False):
@@ -109,13 +109,13 @@ class GradientSummand:
             if total is not None and p.grad is None:
                 p.grad = total.to_sparse(1).to(p.device)
 
-    def _find_codec(self, bucket: int) -> TileCodec:
+    def find_codec(self, bucket: int) -> TileCodec:
         weights = self.trained.weights
         devices = (weights[piece.tensor].device for piece in self.layout.pieces[bucket] if piece.tensor < len(weights))
         device = next(devices, _CPU)
         return self.layout.find_codec(bucket, self._precision, device if has_addresses(device) else _CPU)
 
-    def _fetch(self, bucket: int) -> Values:
+    def fetch(self, bucket: int) -> Values:
         """The flags are written apart."""
         parameters = self.trained.parameters
         values: list[Tensor | None] = []

@@ -8,6 +8,7 @@ In any other case, the rank takes its offer to its machine process, which revoke
 
 * ``Proceed``: apply the sum that you hold, compute further micro-batches first, or keep your own gradients.
 * ``StartSum``: make the all-reduce with this new plan, and come back.
+* ``MeasureSummand``: measure what quantization does to your gradients, and come back.
 * ``ApplySum``: another member has already applied the sum that you hold.
 
 A rank applies a sum only if all members hold it. So those that stay in the run never apply different ones.
@@ -22,10 +23,19 @@ from typing import Protocol, TypeAlias
 from torch import Tensor
 
 from ...messages import offers
-from ...messages.gradients import AppliedSums, ApplySum, Gradients, Proceed, StartSum, SumPlan
+from ...messages.gradients import (
+    AppliedSums,
+    ApplySum,
+    Gradients,
+    MeasureSummand,
+    Proceed,
+    Reply,
+    StartSum,
+    SummandMeasures,
+    SumPlan,
+)
 from .transfer import Places, Port, Summand, Transfer
 
-Reply: TypeAlias = Proceed | StartSum | ApplySum
 Steps: TypeAlias = Generator[Gradients | None, Reply | None, Proceed]
 """Yields an offer to get the reply of the machine process, and None to wait for the communicator."""
 
@@ -84,7 +94,9 @@ class Sums:
         self.transfer = Transfer(plan, self._applied.count + 1, summand, self._places[1], port)
         return self.transfer
 
-    def complete(self, offer: Gradients, make_summand: Callable[[SumPlan], Summand]) -> Steps:
+    def complete(
+        self, offer: Gradients, make_summand: Callable[[SumPlan], Summand], measure: Callable[[], SummandMeasures]
+    ) -> Steps:
         """Give the rank the result of its offer. A transfer that has begun must have all its buckets."""
         news = offer.deviation, offer.order
         offer = replace(offer, has_news=news != self._reported or self._machine.wants_round)
@@ -97,6 +109,9 @@ class Sums:
         while True:
             self.drop_plan()
             reply = yield replace(offer, held=None if transfer is None else transfer.held)
+            if isinstance(reply, MeasureSummand):
+                offer = replace(offer, measures=measure())
+                continue
             if not isinstance(reply, StartSum):
                 break
             self.drop_plan(reply.plan)

@@ -169,7 +169,7 @@ class Transfer:
     def finish(self, offer: Gradients) -> Iterator[None]:
         """Send the offer, and yield whenever the communicator must be waited for."""
         if self._port is not None:
-            self._requests.append(SendOffer(encode(replace(offer, order=())).decode()))
+            self._requests.append(SendOffer(encode(replace(offer, order=(), measures=None)).decode()))
         self.flush()
         while not self._arrived.is_over:
             yield None

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from ...encoding import Message, decode, encode
 from ...messages import applied_sums
-from ...messages.gradients import AppliedSums, ApplySum, Gradients, Proceed, StartSum
+from ...messages.gradients import AppliedSums, ApplySum, Gradients, MeasureSummand, Proceed, Reply, StartSum
 from ...messages.leader import Answer, Briefing, Interrupt, Question, TrainingHistory
 from ...messages.rounds import (
     CHECKSUMS,
@@ -173,10 +173,10 @@ class MachineConnection:
     def map_place(self, start: int, stop: int) -> Tensor:
         return self._map()[start:stop]
 
-    def offer(self, gradients: Gradients) -> Proceed | StartSum | ApplySum:
+    def offer(self, gradients: Gradients) -> Reply:
         """Return the reply of the machine process."""
         reply = None if self._connection.closed else self._converse(gradients, lambda *_: None)
-        return reply if isinstance(reply, (Proceed, StartSum, ApplySum)) else Proceed(is_reduced=False, needs_sync=True)
+        return reply if isinstance(reply, Reply) else Proceed(is_reduced=False, needs_sync=True)
 
     def wait_for_communicator(self, computing_seconds: float) -> None:
         """Meanwhile the rank shows that it lives, so that the machines find the member for which it waits."""
@@ -246,7 +246,7 @@ class MachineConnection:
             match order:
                 case Refuse():
                     raise UsageError(order.reason)
-                case Resume() | Proceed() | ApplySum():
+                case Resume() | Proceed() | ApplySum() | MeasureSummand():
                     return order
                 case StartSum():
                     if order.plan.sends(self.rank):

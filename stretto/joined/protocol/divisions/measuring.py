@@ -61,7 +61,7 @@ def measure(
     return Measurements(
         alone=alone,
         work=work,
-        sizes=candidates.limit_sizes(state.all_reduce.sizes, state.all_reduce.least_bits),
+        sizes=candidates.limit_sizes(state.all_reduce.sizes, state.least_bits),
         rate=state.all_reduce.link.rate,
         latency=state.delay,
         step=step,

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 
 class Margin(NamedTuple):
-    """The speedups that a change needs to ``begin``, and to ``stay``. Noise between the two reverses nothing."""
+    """The thresholds for a change to ``begin``, and to ``stay``. Noise between the two reverses nothing."""
 
     begin: float
     stay: float
@@ -59,5 +59,7 @@ IDLE_SECONDS: Final = 0.002
 # For each weight, in an exchange of local steps: to write it and read it back, and for the cheapest outer step.
 COPY_SECONDS: Final = 2.5e-9
 OUTER_STEP_SECONDS: Final = 3e-8
+QUANTIZATION_VARIANCE: Final = Margin(0.035, 0.05)
+"""The most that the error may have of the variance of a batch's gradient. That costs as much as 5% fewer samples."""
 MAX_QUANTIZATIONS: Final = 3
 """A plain loop with slices quantizes its sum again after each backward pass. With more passes, it needs 8 bits."""

@@ -52,6 +52,7 @@ class Notices:
         """The first reports and the number of weights, until the machines are known to share their steps."""
         self._use = MachineUse()
         self._has_named_turns = False
+        self._has_named_quantization = False
         self._present: dict[int, Status] | None = None
         self._spares: dict[int, Status] = {}
         self._returning: set[int] = set()
@@ -186,13 +187,19 @@ class Notices:
             )
 
     def _name_mode(self, state: RunState, config: RunConfig) -> None:
-        """Name each number of bits once between two phases of local steps. The last lines count them all."""
+        """Name each number of bits once between two phases of local steps. The first quantization is no detail."""
         own = state.all_reduce
         mode = own.returns, own.bits if own.until is None else None
-        if (self._modes or self._is_resumed) and mode not in self._modes:
+        if config.keeps_training and own.rounds and own.bits not in own.rounded_steps:  # The check is yet to come.
+            self._modes.add((own.returns, 0))
+            return
+        is_chosen = own.until is None and config.options.gradient_bits is None
+        begins_quantization = is_chosen and own.rounds and not self._has_named_quantization
+        self._has_named_quantization |= begins_quantization
+        if begins_quantization or ((self._modes or self._is_resumed) and mode not in self._modes):
             line = f"from step {max(own.step, state.global_step + 1):,} on, {describe_sync_mode(state, config)}"
             changes_only_bits = own.until is None and any(returns == own.returns for returns, _ in self._modes)
-            self._say(Detail(line) if changes_only_bits else line)
+            self._say(Detail(line) if changes_only_bits and not begins_quantization else line)
         self._modes.add(mode)
 
     def _name_deviation(self, reason: Reason | None) -> None:

@@ -49,7 +49,7 @@ def summarize_sync_mode(state: RunState, config: RunConfig) -> str:
         can_all_reduce = own.obstacle is None or own.obstacle.cause is Cause.SLOW_LINK
         remedy = f" ({_name_option(EXACT, state)} keeps it)" if can_all_reduce and not state.sharing.has_turns else ""
         return f"make local steps{since(own.obstacle)}, so the model may end worse than alone{remedy}"
-    return "all-reduce the gradients"  # Their bits may still change, so only the last lines speak of them.
+    return "all-reduce the gradients"  # Quantization gets a line of its own.
 
 
 def summarize_model(state: RunState, config: RunConfig, *, has_all_data: bool, explains: bool) -> str:

@@ -62,7 +62,7 @@ class LinkMonitor:
         measured = Measurements(
             alone=work.computing,
             work={"steps": work},
-            sizes=candidates.limit_sizes(state.all_reduce.sizes, state.all_reduce.least_bits),
+            sizes=candidates.limit_sizes(state.all_reduce.sizes, state.least_bits),
             rate=state.all_reduce.link.rate,
             latency=state.delay,
             steps_left=_STEPS_UNTIL_TIMED if config.may_train_alone else MIN_INTERVAL,

@@ -10,7 +10,7 @@ from typing import Final
 from msgspec import structs
 
 from stretto.errors import Disagreement
-from stretto.hooks.messages.gradients import Gradients, Proceed
+from stretto.hooks.messages.gradients import Gradients, MeasureSummand, Proceed
 from stretto.hooks.messages.offers import Offers, conclude, find_unequal_choice, have_same_inputs, is_each_once
 from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.hooks.shared.tiles import EXACT, Precision
@@ -21,7 +21,7 @@ from stretto.joined.protocol.ports import Group, Script
 from stretto.joined.protocol.replicas import ReplicaEvent, ReplicaState
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Status
-from stretto.joined.protocol.sync import contributions
+from stretto.joined.protocol.sync import contributions, quantization_check
 from stretto.joined.protocol.sync.link_monitor import LinkMonitor
 from stretto.joined.protocol.sync.sum_plans import SumPlans
 
@@ -95,6 +95,11 @@ class GradientReducer:
             state = events.deviate(state, because(Cause.UNEQUAL_START))
         state = self._link.limit_bits(state, offers)
         counted = contributions.select_summands(verdict.counted)
+        if quantization_check.is_due(state, self._config(), counted):
+            if unmeasured := [machine for machine, offer in counted.items() if offer.measures is None]:
+                _answer(_if_among(script, unmeasured), MeasureSummand())
+                return state
+            state = quantization_check.judge(state, counted)
         precision = _find_precision(state, counted)
         senior = _find_senior(state, offers)
         if not _hold_sum(offers, counted, precision):
@@ -106,7 +111,10 @@ class GradientReducer:
         after = _count(events.change_replicas(state, dict.fromkeys(absent, ReplicaEvent.MISSED_STEP)), verdict)
         needs_round = _needs_round(state, after, statuses) or _may_spoil_weights(counted)
         may_stand = not needs_round and after.all_reduce.all_reduces == state.all_reduce.all_reduces
-        after, plan = self._plans.plan_next(after, statuses, offers, script, senior=senior, may_stand=may_stand)
+        next_check = quantization_check.find_next_step(after, self._config())
+        after, plan = self._plans.plan_next(
+            after, statuses, offers, script, senior=senior, may_stand=may_stand, next_check=next_check
+        )
         _answer(script, replace(conclude(counted, offers[senior]), needs_sync=needs_round, plan=plan))
         return after
 
@@ -237,7 +245,7 @@ def _if_among(script: Script | None, machines: Collection[int]) -> Script | None
     return script if script is not None and script.machine in machines else None
 
 
-def _answer(script: Script | None, order: Proceed) -> None:
+def _answer(script: Script | None, order: Proceed | MeasureSummand) -> None:
     if script is not None:
         script.proceed(order)
 

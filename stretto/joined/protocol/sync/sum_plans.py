@@ -85,6 +85,7 @@ class SumPlans:
         *,
         senior: int,
         may_stand: bool,
+        next_check: int | None,
     ) -> tuple[RunState, SumPlan | None]:
         """Return the new state, and this machine's plan for the all-reduce after the one of these offers.
 
@@ -101,7 +102,7 @@ class SumPlans:
         if script is None:
             return after, None
         precision = Precision(own.bits, offers[senior].is_double)
-        routine = Routine(senior, own.all_reduces, own.usual_norm, own.late_sums) if is_standing else None
+        routine = Routine(senior, next_check, own.all_reduces, own.usual_norm, own.late_sums) if is_standing else None
         return after, self._make_plan(offers, labels, script.machine, offers, precision, senior, routine)
 
     def _make_plan(

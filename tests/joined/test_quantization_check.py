@@ -1,0 +1,46 @@
+"""The check of quantization finds the true ratio of a batch's noise to the error, from real gradients."""
+
+import pytest
+import torch
+
+from stretto.hooks.messages.gradients import Gradients
+from stretto.hooks.script.gradients.measures import measure_summand
+from stretto.hooks.script.gradients.parameters import TrainedParameters
+from stretto.joined.protocol.run_state import RunState
+from stretto.joined.protocol.sync.quantization_check import judge
+
+SHAPE = (300, 700)
+ERROR_OF_4_BITS = 0.108**2
+"""The relative variance for normally distributed values."""
+
+
+def check(shares, signal, dtype=torch.float32):
+    """The gradient of the whole batch has noise with a variance of 1 in each element, beside ``signal``."""
+    generator = torch.Generator().manual_seed(0)
+    true = signal * torch.randn(SHAPE, generator=generator)
+    offers = {}
+    for machine, share in enumerate(shares):
+        p = torch.nn.Parameter(torch.zeros(SHAPE, dtype=dtype))
+        gradient = (true + torch.randn(SHAPE, generator=generator) / share**0.5).to(dtype)
+        p.grad = gradient.clone()
+        random_state = torch.get_rng_state()
+        measures = measure_summand(TrainedParameters([torch.optim.SGD([p])]), share)
+        assert torch.equal(p.grad, gradient) and torch.equal(torch.get_rng_state(), random_state)
+        offers[machine] = Gradients(global_step=5, sizes=(), fraction=share, measures=measures)
+    return judge(RunState(), offers).all_reduce.check
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])
+@pytest.mark.parametrize("shares", [(0.5, 0.5), (0.8, 0.2), (0.25,) * 4])
+@pytest.mark.parametrize("signal", [0.0, 5.0])
+def test_the_margin_is_the_noise_over_the_error_of_all_quantizations(shares, signal, dtype):
+    summands = 1 + signal**2 * sum(share**2 for share in shares)
+    total = (1 + signal**2) * (len(shares) > 2)
+    assert check(shares, signal, dtype).margins[4] == pytest.approx(
+        1 / (ERROR_OF_4_BITS * (summands + total)), rel=0.25
+    )
+
+
+@pytest.mark.parametrize(("signal", "bits"), [(1.0, 4), (10.0, 8), (300.0, 32)])
+def test_the_less_noise_a_gradient_has_the_more_bits_it_needs(signal, bits):
+    assert check((0.5, 0.5), signal).bits == bits
