@@ -7,6 +7,7 @@ from stretto.hooks.messages.gradients import Gradients
 from stretto.hooks.script.gradients.measures import measure_summand
 from stretto.hooks.script.gradients.parameters import TrainedParameters
 from stretto.joined.protocol.run_state import RunState
+from stretto.joined.protocol.sharing import AllReduceState, QuantizationCheck
 from stretto.joined.protocol.sync.quantization_check import judge
 
 SHAPE = (300, 700)
@@ -14,7 +15,7 @@ ERROR_OF_4_BITS = 0.108**2
 """The relative variance for normally distributed values."""
 
 
-def check(shares, signal, dtype=torch.float32):
+def check(shares, signal, dtype=torch.float32, before=None):
     """The gradient of the whole batch has noise with a variance of 1 in each element, beside ``signal``."""
     generator = torch.Generator().manual_seed(0)
     true = signal * torch.randn(SHAPE, generator=generator)
@@ -27,7 +28,7 @@ def check(shares, signal, dtype=torch.float32):
         measures = measure_summand(TrainedParameters([torch.optim.SGD([p])]), share)
         assert torch.equal(p.grad, gradient) and torch.equal(torch.get_rng_state(), random_state)
         offers[machine] = Gradients(global_step=5, sizes=(), fraction=share, measures=measures)
-    return judge(RunState(), offers).all_reduce.check
+    return judge(RunState(all_reduce=AllReduceState(check=before or QuantizationCheck())), offers).all_reduce.check
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])
@@ -44,3 +45,8 @@ def test_the_margin_is_the_noise_over_the_error_of_all_quantizations(shares, sig
 @pytest.mark.parametrize(("signal", "bits"), [(1.0, 4), (10.0, 8), (300.0, 32)])
 def test_the_less_noise_a_gradient_has_the_more_bits_it_needs(signal, bits):
     assert check((0.5, 0.5), signal).bits == bits
+
+
+@pytest.mark.parametrize(("first", "second", "bits"), [(0.0, 10.0, 8), (0.0, 300.0, 32), (300.0, 0.0, 4)])
+def test_one_check_is_enough_if_the_noise_has_changed_much(first, second, bits):
+    assert check((0.5, 0.5), second, before=check((0.5, 0.5), first)).bits == bits

@@ -144,6 +144,7 @@ class QuantizationCheck(Struct, frozen=True):
     Attributes:
         step, ordinal: its all-reduce.
         bits: the fewest that it allows.
+        refused: those that the run had chosen, if they were too few.
         margins: by bits, a running mean of the variance of a batch's gradient over that of the error.
     """
 
@@ -151,6 +152,7 @@ class QuantizationCheck(Struct, frozen=True):
     ordinal: int = 0
     next_step: int = 0
     bits: int = 0
+    refused: int = 0
     margins: dict[int, float] = {}
 
     def at(self, step: int) -> QuantizationCheck:

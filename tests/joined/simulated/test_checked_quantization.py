@@ -47,7 +47,8 @@ def test_a_small_error_keeps_4_bits_and_one_line_says_when_they_begin(applied):
 
 @pytest.mark.parametrize("faults", [(), (Fault(12.0, "crash", (1,)),)], ids=["calm", "crash"])
 def test_a_large_error_gets_more_bits_from_the_first_step_on_and_fewer_once_it_is_small(applied, faults):
-    said(run(training(early_steps=20, early_error=0.2), *faults, rate=SLOW_RATE))
+    lines = said(run(training(early_steps=20, early_error=0.2), *faults, rate=SLOW_RATE))
+    assert "4 bits would be faster, but their error is not small" in lines
     assert min(bits for step, bits in applied.items() if step <= 20) == 8
     assert applied[140] == 4
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
+import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
 from stretto.core.user_messages import Detail, UserMessage
 from stretto.hooks.messages.data import DataState
 from stretto.hooks.messages.leader import RETRY, Decision
+from stretto.hooks.settings import ALLREDUCE_BY_BITS
 from stretto.hooks.shared.division_choice import choose
 from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.hooks.shared.shortcuts import SLICING
@@ -177,6 +179,11 @@ class Notices:
             self._name_deviation(state.all_reduce.deviation)
             if state.round == 1:
                 self._first_deviation = state.all_reduce.deviation or self._first_deviation
+        if bits := state.all_reduce.check.refused:
+            self._say_once(
+                f"{bits} bits would be faster, but their error is not small beside the noise of the batches, so the "
+                f"run avoids them for now (--strategy {shlex.quote(ALLREDUCE_BY_BITS[bits])} would use them)"
+            )
         is_shared = state.use.trainer is None and state.use.chosen is None and self._start is None
         if state.round and division_of(config).allows_all_reduce and state.all_reduce.bits and is_shared:
             self._name_mode(state, config)

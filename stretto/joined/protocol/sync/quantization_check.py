@@ -19,6 +19,8 @@ from stretto.joined.protocol.policy.values import LEAST_BITS
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.sharing import QuantizationCheck
 
+_CHANCE: Final = 2.0
+"""One step shows its noise only roughly. Earlier checks may make up for at most this factor."""
 _MIN_PAUSE: Final = 4
 _MAX_PAUSE: Final = 64
 """Steps between two checks. Gradients change fastest at the start, so the pause grows with the run."""
@@ -48,14 +50,17 @@ def judge(state: RunState, summands: Offers) -> RunState:
     before = state.all_reduce.check.at(step)
     margins = dict(before.margins)
     for bits, margin in _find_margins(summands).items():
-        margins[bits] = (margins.get(bits, margin) + margin) / 2  # (one step shows its noise only roughly)
+        margins[bits] = min((margins.get(bits, margin) + margin) / 2, _CHANCE * margin)
     limits = {
         bits: QUANTIZATION_VARIANCE.stay if bits >= before.bits else QUANTIZATION_VARIANCE.begin for bits in margins
     }
-    bits = min((bits for bits, margin in margins.items() if margin * limits[bits] >= 1), default=EXACT)
+    bits = min(
+        (bits for bits, margin in margins.items() if margin * limits[bits] >= 1), default=EXACT if margins else 0
+    )
     is_last = first.ordinal + 1 >= max(offer.all_reduces for offer in summands.values())
     pause = min(max(_MIN_PAUSE, step // 2), _MAX_PAUSE) if is_last else 0
-    check = QuantizationCheck(step, first.ordinal, step + pause, bits if margins else before.bits, margins)
+    refused = state.all_reduce.bits if state.all_reduce.bits < bits else 0
+    check = QuantizationCheck(step, first.ordinal, step + pause, bits, refused, margins)
     return events.note_check(state, check)
 
 
