@@ -229,7 +229,7 @@ def test_a_choice_before_the_first_slice_keeps_the_scripts_bits_and_losses(join)
 
 @pytest.mark.parametrize("accumulate", [1, 2])
 def test_no_gradient_travels_before_the_choice(join, large_model, monkeypatch, accumulate):
-    monkeypatch.delattr("stretto.joined.protocol.sync.reducer.GradientReducer._reduce")
+    monkeypatch.delattr("stretto.joined.protocol.sync.sum_plans.SumPlans._make_plan")
     monkeypatch.delattr("stretto.joined.machine.model.Model.exchange")
     assert ALONE in compare(join, "plain", is_random=True, accumulate=accumulate, machines=3).said
 
