@@ -13,7 +13,7 @@
 # make reference writes docs/reference/ from docstrings and help texts
 # make site      the documentation as a web site
 # make clean     deletes what these have created
-# Each target sets up .venv by itself; Python 3.11 or newer and pip are all that is needed.
+# Each target sets up .venv by itself; Python 3.14 or newer and pip are all that is needed.
 # The benchmarks have a command of their own: .venv/bin/python -m benchmarks
 
 # pyenv builds Python without optimizations, and tests then take a third longer. So the system's Python is used if it
@@ -197,7 +197,7 @@ clean:
 
 # A venv without pip of its own is quicker, and works where Debian left ensurepip out.
 $(STAMP): pyproject.toml constraints.txt
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "stretto needs Python 3.11 or newer; this is " + sys.version.split()[0] + ". Try: make PYTHON=python3.12")'
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14) and "stretto needs Python 3.14 or newer; this is " + sys.version.split()[0] + ". Try: make PYTHON=python3.14")'
 	@echo "setting up $(VENV): this downloads PyTorch, once, and may take some minutes"
 	@$(PYTHON) -m venv --clear $$($(PYTHON) -m pip --version >/dev/null 2>&1 && echo --without-pip) $(VENV)
 	@$(INSTALL) '.[dev]'

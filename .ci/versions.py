@@ -96,9 +96,8 @@ def name_of(requirement: str) -> str:
 
 TORCH, *DEPENDENCIES = PYPROJECT["project"]["dependencies"]
 ENVIRONMENTS = {
-    "lowest": Environment(("python=3.11", f"py{lowest(TORCH)}=cpu*"), lowest=True, extras=True),
-    "newest-torch": Environment(("python=3.13",), extras=True, torch="torch==2.16.0"),
-    "newest-python": Environment(("python=3.14", "pytorch=*=cpu*")),
+    "lowest": Environment(("python=3.14", f"py{lowest(TORCH)}=cpu*"), lowest=True, extras=True),
+    "newest": Environment(("python=3.15",), torch="torch"),
 }
 OLDEST_FOR_SCRIPTS = ("python=3.10", "pytorch=2.4.1=cpu*")
 OLDER_FRAMEWORKS = {

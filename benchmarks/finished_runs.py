@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Generic, TypeVar
 
 import msgspec
 
-Run = TypeVar("Run", bound=msgspec.Struct)
 
-
-class FinishedRuns(Generic[Run]):
+class FinishedRuns[Run: msgspec.Struct]:
     """The runs in a file with one JSON line for each.
 
     Args:

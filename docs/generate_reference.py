@@ -314,7 +314,7 @@ def _members(owner: griffe.Object, name: str) -> Iterator[str]:
 
 
 def _signature(one: griffe.Object, name: str) -> str:
-    if one.is_attribute:
+    if one.is_attribute or one.is_type_alias:
         value = f" = {one.value}" if one.value is not None and len(str(one.value)) < _WIDTH else ""
         return _code(f"{name}{value}")
     parameters = list(_parameters(one))

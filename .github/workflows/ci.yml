@@ -24,7 +24,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     container:
-      image: python:3.11-bookworm  # .ci/run installs Debian's packages, as root
+      image: python:3.14-bookworm  # .ci/run installs Debian's packages, as root
       options: --privileged --init --shm-size 2g  # tests create network namespaces and kill process trees
     steps:
       - uses: actions/checkout@v4
@@ -38,7 +38,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init --shm-size 2g
     steps:
       - uses: actions/checkout@v4

@@ -60,7 +60,7 @@ class SleepingModel(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         for layer in self.layers:
-            x = SleepFunction.apply(x, layer, self.seconds)  # type: ignore[no-untyped-call]
+            x = SleepFunction.apply(x, layer, self.seconds)
         return x
 
 

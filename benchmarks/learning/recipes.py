@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from functools import cache
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -27,7 +27,7 @@ from torch.optim import SGD, Adadelta, Adam, AdamW, Optimizer
 from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader, TensorDataset
 
-Split: TypeAlias = tuple[Tensor, Tensor]
+type Split = tuple[Tensor, Tensor]
 _BERT: Final = "google/bert_uncased_L-2_H-128_A-2"
 _CHARACTERS, _CONTEXT = 65, 32
 _HELD_OUT_CHARACTERS: Final = 66_000
@@ -439,7 +439,9 @@ def bag(folder: Path) -> Training:
 
     def encode(text: str) -> list[int]:
         words = re.findall(r"\w+", text.lower())[:16]
-        numbers = [1 + zlib.crc32(x.encode()) % 8191 for x in (*words, *map(str.__add__, words, words[1:]))]
+        numbers = [
+            1 + zlib.crc32(x.encode()) % 8191 for x in (*words, *map(str.__add__, words, words[1:], strict=False))
+        ]
         return numbers + [0] * (32 - len(numbers))
 
     def split(name: str) -> Split:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Any, TypeVar
+from typing import Any
 
 from stretto.agent.evaluation import Evaluations
 from stretto.agent.metrics import StepMeter
@@ -20,8 +20,6 @@ from stretto.training.peers import Peers
 from stretto.training.position import Position
 from stretto.training.state import TrainingState
 from stretto.training.step import Meeting, Step
-
-L = TypeVar("L", bound=ShardedLoader)
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +87,9 @@ class Loaders:
         loader.count_evaluation_batches = partial(self.evaluations.count_batches, options.loader, options.epochs)
         return loader
 
-    def create(self, kind: Callable[..., L], options: ShardRequest, without_training: Callable[[], Iterator[Any]]) -> L:
+    def create[L: ShardedLoader](
+        self, kind: Callable[..., L], options: ShardRequest, without_training: Callable[[], Iterator[Any]]
+    ) -> L:
         """Return a loader of this kind whose batches count as steps. ``without_training`` serves evaluations."""
         loader = kind(lambda: self._find_or_create_handle(options), options.loader, options.epochs, without_training)
         self.random_numbers.add_loader(loader)

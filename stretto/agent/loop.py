@@ -22,7 +22,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -39,8 +39,6 @@ from stretto.hooks.shared.manual_edits import ManualEdits
 from stretto.training.clock import Clock
 from stretto.training.local.synchronizer import ExchangeOrder, LocalTrainingSynchronizer
 from stretto.training.peers import Peers
-
-T = TypeVar("T")
 
 
 class Loop:
@@ -120,7 +118,7 @@ class Loop:
         """
         return self._components.peers_for(call)
 
-    def agree(self, own: T, broadcast: Callable[[], T]) -> T:
+    def agree[T](self, own: T, broadcast: Callable[[], T]) -> T:
         """Return the result of ``broadcast()``, and record it for agents that start later.
 
         A restarted script makes its calls when the others are long past them. So it gets the result that the same call

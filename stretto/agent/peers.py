@@ -6,7 +6,7 @@ import hashlib
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property, partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import torch
 from torch import Tensor
@@ -26,7 +26,6 @@ from stretto.training.peers import FIRST_BYTES, MAX_BYTES, Peers
 from stretto.training.position import Position
 from stretto.transport.report import Report
 
-T = TypeVar("T")
 _LARGE_ROUND_BYTES: Final = 24 << 20
 _NUMBERS: Final = "a mean of numbers"
 _MAX_TEXT: Final = 4096
@@ -222,7 +221,7 @@ class Connected(Peers):
         wait = self._communicator.all_reduce(group, bucket.flat, bucket.mean, index=index, count=count, barrier=barrier)
         return lambda: self._wait(wait)
 
-    def _wait(self, wait: Callable[[], T]) -> T:
+    def _wait[T](self, wait: Callable[[], T]) -> T:
         try:
             return wait()
         except NonFinite as e:

@@ -19,7 +19,7 @@ import random
 import sys
 from collections.abc import Callable, Generator, Iterator, Sequence
 from itertools import count
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple
 from weakref import proxy
 
 import numpy as np
@@ -36,8 +36,7 @@ from stretto.data.shard_tracker import AnyShard
 from stretto.training.position import Position
 from stretto.training.state import TrainingState
 
-T = TypeVar("T")
-NameBatch: TypeAlias = Callable[[], Sequence[int]]
+type NameBatch = Callable[[], Sequence[int]]
 """Returns numbers that only the present batch of this agent has."""
 _END: Final[Any] = object()
 _MARK: Final = 1 << 63
@@ -107,7 +106,7 @@ class OwnRandomNumbers:
         index = next((i for i, other in enumerate(self._position.data.shards) if other is shard), -1)
         return index, shard.batches_drawn
 
-    def _in_loop(self, batches: Iterator[T], loader: object, name_batch: NameBatch) -> Generator[T, None, None]:
+    def _in_loop[T](self, batches: Iterator[T], loader: object, name_batch: NameBatch) -> Generator[T]:
         """Yield the batches of a loop over ``loader``. The script draws this agent's own numbers for each."""
         is_inside_other = self._of_script is not None and self._last_loader != loader
         self._loops[loader] = loop = object()
@@ -133,7 +132,7 @@ class OwnRandomNumbers:
                 elif is_latest:
                     self._use_script()
 
-    def _while_reading(self, batches: Iterator[T], name_batch: NameBatch) -> Generator[T, None, None]:
+    def _while_reading[T](self, batches: Iterator[T], name_batch: NameBatch) -> Generator[T]:
         """Yield batches that are read with this agent's own generators."""
         bits = np.random.MT19937(0)
         while self._is_on:
@@ -150,7 +149,7 @@ class OwnRandomNumbers:
             yield batch
         yield from batches
 
-    def in_evaluation(self, batches: Iterator[T]) -> Iterator[T]:
+    def in_evaluation[T](self, batches: Iterator[T]) -> Iterator[T]:
         """Use them in an evaluation. It draws its seed from the script's generator, so that two of them differ."""
         if not self._is_on:
             return batches

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import torch
 
@@ -11,7 +11,6 @@ from stretto.checkpoint import packing
 from stretto.communicator import Communicator
 from stretto.training.position import Position
 
-T = TypeVar("T")
 _MAX_BYTES: Final = 1 << 18
 """The record ends with the last value that fits."""
 
@@ -24,7 +23,7 @@ class SetupValues:
         self._values: list[Any] | None = None if position.is_waiting else []
         self._is_recording, self._calls = not position.is_waiting, 0
 
-    def agree(self, own: T, broadcast: Callable[[], T]) -> T:
+    def agree[T](self, own: T, broadcast: Callable[[], T]) -> T:
         """Return ``broadcast()``. An agent that waits to join gets the result that the same call had at the start."""
         if self._communicator is None:
             return broadcast()

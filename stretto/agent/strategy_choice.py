@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol, Self, TypeAlias
+from typing import Protocol, Self
 
 from torch import nn
 from torch.optim import Optimizer
@@ -31,7 +31,7 @@ class AutoSettings(Protocol):
     def without_servers(self) -> Self: ...
 
 
-StartAuto: TypeAlias = Callable[[AutoSettings, AgentComponents, list[nn.Module], list[Optimizer]], Strategy]
+type StartAuto = Callable[[AutoSettings, AgentComponents, list[nn.Module], list[Optimizer]], Strategy]
 """Lets the agents choose strategies from now on, and returns the first. :mod:`stretto.autotune.feature` provides it."""
 
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -16,7 +16,7 @@ from stretto.monitoring.events import Decide, Prepare, Pulse, Switch, decode_eve
 from stretto.monitoring.snapshot import Span
 from stretto.strategies.trade_offs import describe_method
 
-Points: TypeAlias = Sequence[tuple[float, float]]
+type Points = Sequence[tuple[float, float]]
 """Values over the seconds since the first step."""
 
 _NOISE: Final = 0.1

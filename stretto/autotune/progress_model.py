@@ -19,7 +19,7 @@ import math
 import random
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from stretto.codecs import Identity
 from stretto.core import Strategy
@@ -28,7 +28,7 @@ from stretto.core.strategy import steps_between
 from stretto.strategies.isotropic_outer import Isotropic
 from stretto.strategies.server_options import ServerOptions
 
-Terms: TypeAlias = Mapping[str, float]
+type Terms = Mapping[str, float]
 """A weighted sum of unknown numbers: the weight of each, by its name."""
 
 

@@ -25,7 +25,7 @@ from collections.abc import Callable
 from dataclasses import astuple
 from functools import partial
 from statistics import NormalDist
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from stretto.autotune.auto import Auto
 from stretto.autotune.belief_tests import BeliefTests
@@ -48,7 +48,7 @@ from stretto.autotune.ring_order import with_ring_order
 from stretto.errors import UsageError
 from stretto.monitoring.metrics import ClusterMetrics, LossTrend
 
-ForecastSpeed: TypeAlias = Callable[[str], float | None]
+type ForecastSpeed = Callable[[str], float | None]
 """Returns the samples per second of all agents with a strategy, or None if the strategy cannot be used here."""
 
 _FORECAST_ERROR: Final = Gaussian(0.0, 0.2)

@@ -18,13 +18,13 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import cache, partial
 from pathlib import Path
-from typing import IO, Any, Final, Protocol, TypeAlias
+from typing import IO, Any, Final, Protocol
 
 from stretto.checkpoint.retries import StoreFailure
 from stretto.core.redaction import redact
 from stretto.errors import DataError, UsageError
 
-Chunks: TypeAlias = Iterable[bytes | memoryview]
+type Chunks = Iterable[bytes | memoryview]
 _UNSUPPORTED: Final = (errno.ENOSYS, errno.EOPNOTSUPP, errno.EXDEV)
 _COPY_BYTES: Final = 1 << 20
 

@@ -8,15 +8,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from functools import wraps
-from typing import Final, ParamSpec, TypeVar
+from typing import Final
 
 from stretto.errors import DataError
 
 PAUSES: Final = (0.5, 2.0, 5.0)
 """Seconds between attempts. Clients of object stores also repeat each request by themselves."""
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class StoreFailure(DataError):
@@ -31,7 +28,7 @@ class StoreFailure(DataError):
         self.may_pass = may_pass
 
 
-def retried(function: Callable[P, T]) -> Callable[P, T]:
+def retried[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Call the function again after a failure that may pass. Nested calls do not multiply the attempts."""
 
     @wraps(function)

@@ -11,7 +11,7 @@ that were complete and have lost a file since. Runs of older versions have no re
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -27,7 +27,7 @@ FOLDER_FILE: Final = "folder"
 _MAX_BYTES: Final = 16 << 20
 RECORD_FILES: Final = frozenset({_ORIGIN_FILE, _COMPLETE_FILE, FOLDER_FILE})
 
-Lineage: TypeAlias = dict[str, int]
+type Lineage = dict[str, int]
 """The runs that have led to a run, each with the step from whose checkpoint the next one continued."""
 
 
@@ -78,7 +78,7 @@ def read_origin(file_system: FileSystem, run: str) -> Origin | None:
             return decode_json(file.read(_MAX_BYTES), Origin)
     except StoreFailure:
         raise
-    except (DataError, msgspec.DecodeError, UnicodeDecodeError):
+    except DataError, msgspec.DecodeError, UnicodeDecodeError:
         return None
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Protocol, TypeGuard, runtime_checkable
 
 import torch
@@ -89,7 +90,9 @@ def _load_optimizer(optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
     saved = [state_dict.get("state", {}).get(index) for index in indices]
     if type(optimizer).load_state_dict is Optimizer.load_state_dict:
         optimizer.state.clear()  # (else the device would hold the old and the new state at once)
-    optimizer.load_state_dict(state_dict)
+    # PyTorch 2.16 warns that it will stop casting the state, unless it is told what to do.
+    with getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)(False):
+        optimizer.load_state_dict(state_dict)
     if not type(optimizer).__module__.startswith("torch.optim."):  # (PyTorch's own optimizers need the casts)
         for p, state in zip((p for group in optimizer.param_groups for p in group["params"]), saved, strict=False):
             _undo_casts(optimizer.state.get(p), state, p.dtype)

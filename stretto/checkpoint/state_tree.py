@@ -20,7 +20,7 @@ import re
 import struct
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Annotated, Any, Final, NamedTuple, TypeAlias
+from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 import numpy as np
@@ -39,7 +39,7 @@ _MAX_EXACT_INT: Final = 2**53
 _NUMBER_KINDS: Final = "biufcmM"
 """numpy's kinds of numbers: bool, int, uint, float, complex, timedelta, datetime."""
 
-Length: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
+type Length = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class TensorEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -464,7 +464,7 @@ def check_agreement(storage: CheckpointStorage, name: CheckpointName) -> None:
     try:
         sizes = storage.file_system.list_folder(str(name))
         first, *others = (storage._read_manifest(name, part, sizes) for part in range(name.parts))  # noqa: SLF001
-    except (DataError, KeyError):  # (another agent may have removed it)
+    except DataError, KeyError:  # (another agent may have removed it)
         return
     for other in others:
         if scripts_disagree(first, other):

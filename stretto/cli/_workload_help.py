@@ -41,7 +41,7 @@ def _set_encoding(ctx: click.Context, param: click.Parameter, name: str | None) 
         return
     try:
         b"text".decode(name, "replace")
-    except (LookupError, UnicodeError):
+    except LookupError, UnicodeError:
         raise UsageError(f"--encoding {name}: there is no such encoding; give one such as gbk or cp1252") from None
     from stretto.workloads.readers.encodings import reading_as  # noqa: PLC0415  imports torch
 

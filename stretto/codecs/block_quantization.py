@@ -21,7 +21,7 @@ from abc import abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import ClassVar, Final, NamedTuple, TypeAlias
+from typing import ClassVar, Final, NamedTuple
 
 import numpy as np
 import torch
@@ -31,9 +31,9 @@ from torch import Tensor
 from stretto.codecs.base import ByteCodec
 from stretto.errors import DamagedPayload, UsageError
 
-Bytes: TypeAlias = NDArray[np.uint8]
-Floats: TypeAlias = NDArray[np.float32]
-Words: TypeAlias = NDArray[np.int16]
+type Bytes = NDArray[np.uint8]
+type Floats = NDArray[np.float32]
+type Words = NDArray[np.int16]
 
 CHUNK: Final = 1 << 17
 """Elements that are processed together. Part of the payload format, because codes of different elements in a chunk

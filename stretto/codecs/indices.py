@@ -11,7 +11,7 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -25,8 +25,8 @@ COUNT = 4
 
 _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
-Integers: TypeAlias = npt.NDArray[Any]
-BlockIndices: TypeAlias = npt.NDArray[np.uint16]
+type Integers = npt.NDArray[Any]
+type BlockIndices = npt.NDArray[np.uint16]
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,14 +8,14 @@ by one, and sums are computed in fixed point, where the order does not matter.
 from __future__ import annotations
 
 import math
-from typing import Final, TypeAlias
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 import torch
 from torch import Tensor
 
-Rows: TypeAlias = npt.NDArray[np.float32]
+type Rows = npt.NDArray[np.float32]
 
 CHUNK: Final = 131_072
 """Elements that are multiplied at a time, so that they are still in cache when the next product is added."""

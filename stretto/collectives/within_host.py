@@ -74,7 +74,7 @@ def _sum_by_doubling(terms: Sequence[Tensor]) -> Tensor:
     paired = 1 << (len(terms).bit_length() - 1)
     sums = [sum(terms[rank + paired :: paired], terms[rank]) for rank in range(paired)]
     while len(sums) > 1:
-        sums = list(map(torch.add, sums[::2], sums[1::2]))
+        sums = list(map(torch.add, sums[::2], sums[1::2], strict=False))
     return sums[0]
 
 

@@ -7,7 +7,7 @@ state of another agent.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from torch import Tensor
 
@@ -30,8 +30,6 @@ from stretto.communicator.messages import (
 from stretto.core.round import RoundResult
 from stretto.errors import StrettoError
 from stretto.transport.shared_memory import SharedMemory
-
-T = TypeVar("T")
 
 
 class StateProvider(Protocol):
@@ -87,7 +85,7 @@ class Connection:
         while True:  # until its last response, which may say why it has ended
             self._receive()
 
-    def ask(self, request: Request, answer: type[T]) -> T:
+    def ask[T](self, request: Request, answer: type[T]) -> T:
         """Send a request, and return the response of this type."""
         self.send(request)
         while not isinstance(response := self._receive(), answer):

@@ -5,7 +5,7 @@ Each is one msgpack struct in one datagram of a socket pair. Requests go to the 
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 import torch
@@ -260,7 +260,7 @@ class Statistics(msgspec.Struct, tag=True, frozen=True):
     shared_bytes: int = 0
 
 
-Request: TypeAlias = (
+type Request = (
     MapMemory
     | ConfigureGroup
     | SetStrategy
@@ -287,7 +287,7 @@ Request: TypeAlias = (
     | FetchSetupRecord
     | Leave
 )
-Response: TypeAlias = (
+type Response = (
     Done
     | Failed
     | RequestSnapshot

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from stretto.communicator.node_context import NodeContext
 from stretto.communicator.options import CommunicatorOptions
@@ -29,10 +29,7 @@ LINGER: Final = 1.0
 """Seconds for which a process that leaves waits until the others have read everything."""
 
 
-S = TypeVar("S", bound=MembershipHandler)
-
-
-class Node(Generic[S]):
+class Node[S: MembershipHandler]:
     """A process of a run. Create it in the thread that runs it.
 
     Args:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 from stretto.core.link import Payload
 from stretto.core.tensor_info import TensorInfo
@@ -10,9 +10,9 @@ from stretto.core.tensor_info import TensorInfo
 if TYPE_CHECKING:
     from torch import Tensor
 
-CodecState: TypeAlias = Any
+CodecState = Any
 """State that a codec keeps between calls: None, or plain values (dicts, lists, numbers, strings, tensors)."""
-Groups: TypeAlias = "tuple[tuple[Codec, tuple[tuple[int, int], ...]], ...]"
+type Groups = tuple[tuple[Codec, tuple[tuple[int, int], ...]], ...]
 """Pairs of a codec and the ranges of elements that it encodes."""
 
 

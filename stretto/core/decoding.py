@@ -9,11 +9,10 @@ from __future__ import annotations
 import os
 import threading
 from functools import cache
-from typing import Any, Final, TypeVar, overload
+from typing import Any, Final, overload
 
 import msgspec
 
-T = TypeVar("T")
 _LOCK: Final = threading.RLock()
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(before=_LOCK.acquire, after_in_parent=_LOCK.release, after_in_child=_LOCK.release)
@@ -26,7 +25,7 @@ def _find_decoder(make: Any, kind: Any) -> Any:
 
 
 @overload
-def decode_json(data: Any, kind: type[T]) -> T: ...
+def decode_json[T](data: Any, kind: type[T]) -> T: ...
 @overload
 def decode_json(data: Any, kind: Any) -> Any: ...
 def decode_json(data: Any, kind: Any) -> Any:
@@ -35,7 +34,7 @@ def decode_json(data: Any, kind: Any) -> Any:
 
 
 @overload
-def decode_msgpack(data: Any, kind: type[T]) -> T: ...
+def decode_msgpack[T](data: Any, kind: type[T]) -> T: ...
 @overload
 def decode_msgpack(data: Any, kind: Any) -> Any: ...
 def decode_msgpack(data: Any, kind: Any) -> Any:

@@ -8,9 +8,9 @@ the core calls :func:`load_feature`, and only that imports the feature. The call
 from __future__ import annotations
 
 from importlib import import_module
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal
 
-FeatureName: TypeAlias = Literal["auto", "servers", "server traffic", "split models", "streams"]
+type FeatureName = Literal["auto", "servers", "server traffic", "split models", "streams"]
 
 _MODULES: Final[dict[FeatureName, str]] = {
     "auto": "stretto.autotune.feature",

@@ -47,7 +47,7 @@ def check_framework(package: str, names: Mapping[type | str, str]) -> None:
 def _find_missing(given: type | str, names: list[str]) -> list[str]:
     try:
         cls = pkgutil.resolve_name(given) if isinstance(given, str) else given
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return [str(given)]
     return [f"{cls.__name__}.{name}" for name in names if not _has(cls, name)]
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Coroutine
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 if TYPE_CHECKING:
     import torch
     from torch import Tensor
 
-Payload: TypeAlias = "tuple[Tensor, ...]"
+type Payload = tuple[Tensor, ...]
 """The tensors of one message, such as the output of a codec."""
 
 ANY = -1

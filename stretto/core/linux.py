@@ -78,7 +78,7 @@ def has_exited(pid: int) -> bool:
         pass
     try:
         return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0] in (b"Z", b"X")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True
 
 
@@ -148,7 +148,7 @@ def _cores_of_cgroup(group: Path, controller: str) -> list[int]:
     """Return the quota of a cgroup in cores, rounded up, or nothing if it has none."""
     try:
         quota, period = (int(word) for name in _CGROUP_CPU[controller] for word in (group / name).read_bytes().split())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
     return [-(-quota // period)] if quota > 0 and period > 0 else []
 
@@ -160,7 +160,7 @@ def _left_in_cgroup(group: Path, controller: str) -> list[int]:
         words = (group / "memory.stat").read_text(encoding="utf-8").split()
         cached = sum(int(words[words.index(f"{prefix}{kind}_file") + 1]) for kind in ("active", "inactive"))
         return [int((group / limit).read_bytes()) - int((group / usage).read_bytes()) + cached]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
 
 

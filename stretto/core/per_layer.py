@@ -8,20 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from fnmatch import fnmatchcase
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from stretto.core.tensor_info import ParameterInfo
 from stretto.errors import UsageError
 
-T = TypeVar("T")
-ByLayer: TypeAlias = tuple[tuple[str, T], ...]
+type ByLayer[T] = tuple[tuple[str, T], ...]
 """Pairs of a key that selects parameters, and the value for these parameters."""
 
 ROLES: Final = {"biases": "bias", "norms": "norm", "embeddings": "embedding"}
 _SHOWN: Final = 4  # (names in an error message)
 
 
-def parse_per_layer(given: Any, read: Callable[[Any], T], example: str) -> ByLayer[T]:
+def parse_per_layer[T](given: Any, read: Callable[[Any], T], example: str) -> ByLayer[T]:
     """Convert pairs or a dict to pairs.
 
     Args:
@@ -34,7 +33,7 @@ def parse_per_layer(given: Any, read: Callable[[Any], T], example: str) -> ByLay
     """
     try:
         pairs = [(key, value) for key, value in (given.items() if isinstance(given, Mapping) else given)]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise UsageError(f"per_layer({given}): write pairs, such as {example}") from None
     for key, _ in pairs:
         if not isinstance(key, str) or not key:
@@ -42,12 +41,12 @@ def parse_per_layer(given: Any, read: Callable[[Any], T], example: str) -> ByLay
     return tuple((key, read(value)) for key, value in pairs)
 
 
-def value_for(pairs: ByLayer[T], parameter: ParameterInfo, rest: T) -> T:
+def value_for[T](pairs: ByLayer[T], parameter: ParameterInfo, rest: T) -> T:
     """Return the value of the first key that matches the parameter, or ``rest`` if none does."""
     return next((value for key, value in pairs if _matches(key, parameter)), rest)
 
 
-def check_layers(pairs: ByLayer[T], parameters: Iterable[ParameterInfo]) -> None:
+def check_layers[T](pairs: ByLayer[T], parameters: Iterable[ParameterInfo]) -> None:
     """Check that every pattern matches at least one of the model's parameters.
 
     ``biases``, ``norms`` and ``embeddings`` may match none.

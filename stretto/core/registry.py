@@ -25,12 +25,10 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from stretto.core.features import load_parts
 from stretto.errors import UnknownName, UsageError
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 MAX_LENGTH = 4096
 MAX_DEPTH = 16
@@ -65,7 +63,7 @@ class _Part:
         return fitting[0].name if len(fitting) == 1 and fitting[0].kind is inspect.Parameter.KEYWORD_ONLY else None
 
 
-Pairs: TypeAlias = tuple[tuple[str, Any], ...]
+type Pairs = tuple[tuple[str, Any], ...]
 
 _parts: dict[str, dict[str, _Part]] = {}
 """Registered parts by name, then by kind."""
@@ -75,7 +73,7 @@ _aliases: dict[tuple[str, str], tuple[_Part, dict[str, str]]] = {}
 """A part and some of its arguments, by another name and the kind."""
 
 
-def register(name: str, *, kind: str) -> Callable[[F], F]:
+def register[F: Callable[..., Any]](name: str, *, kind: str) -> Callable[[F], F]:
     """Decorator that registers a class or factory under ``name``.
 
     The ``str()`` of its instances becomes the canonical text.
@@ -100,7 +98,7 @@ def register_alias(name: str, make: Callable[..., Any], **arguments: str) -> Non
     _aliases[name, part.kind] = (part, arguments)
 
 
-def register_sum(kind: str) -> Callable[[F], F]:
+def register_sum[F: Callable[..., Any]](kind: str) -> Callable[[F], F]:
     """Decorator that registers the factory of ``a + b`` for two parts of ``kind``.
 
     The ``str()`` of the result must be that text.

@@ -6,7 +6,7 @@ import hashlib
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import count
-from typing import TYPE_CHECKING, ClassVar, Literal, Protocol, TypeAlias
+from typing import TYPE_CHECKING, ClassVar, Literal, Protocol
 
 from stretto.core.codec import Codec, CodecState
 from stretto.core.collective import Collective, PeerAveraging
@@ -14,7 +14,7 @@ from stretto.core.collective import Collective, PeerAveraging
 if TYPE_CHECKING:
     from torch import Tensor
 
-Signal: TypeAlias = Literal["gradient", "pseudo_gradient"]
+Signal = Literal["gradient", "pseudo_gradient"]
 """What a strategy sends: gradients, or the change in the weights since the last exchange."""
 
 

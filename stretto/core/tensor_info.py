@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import TYPE_CHECKING, Literal
 
 from stretto.hooks.shared.seeds import derive_seed as derive_seed
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 
-LayerRole: TypeAlias = Literal["weight", "bias", "norm", "embedding"]
+LayerRole = Literal["weight", "bias", "norm", "embedding"]
 """What a parameter does in its layer. The ``per_layer`` codec and schedule can select parameters by it."""
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import timedelta
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, UntypedStorage, nn
@@ -28,8 +28,6 @@ from stretto.hooks.shared.torch_internals import own_children as own_children
 from stretto.hooks.shared.torch_internals import own_parameters as own_parameters
 from stretto.hooks.shared.torch_internals import tree_leaves as tree_leaves
 from stretto.hooks.shared.torch_internals import unsaved_buffer_names
-
-T = TypeVar("T", bound=Tensor)
 
 # Tensors
 
@@ -65,7 +63,7 @@ def uncoalesced_values(sparse: Tensor) -> Tensor:
     return sparse._values()
 
 
-def as_subclass(cls: type[T], x: Tensor, requires_grad: bool) -> T:
+def as_subclass[T: Tensor](cls: type[T], x: Tensor, requires_grad: bool) -> T:
     """Return a leaf tensor of this class on the memory of ``x``."""
     return Tensor._make_subclass(cls, x, requires_grad)
 

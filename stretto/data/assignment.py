@@ -38,14 +38,14 @@ from collections.abc import Iterable, Sequence
 from functools import cached_property
 from itertools import accumulate, pairwise
 from statistics import median
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 from msgspec import Struct
 
 from stretto.errors import UsageError
 
-Ranges: TypeAlias = tuple[tuple[int, int], ...]
+type Ranges = tuple[tuple[int, int], ...]
 
 UNKNOWN_END: Final = 1 << 62
 """The end position of a stream whose length is not known yet."""

@@ -11,7 +11,7 @@ from contextlib import closing
 from copy import copy
 from itertools import chain
 from types import EllipsisType
-from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar, Unpack
+from typing import Any, ClassVar, NamedTuple, Protocol, Unpack
 
 import msgspec
 import numpy as np
@@ -100,10 +100,6 @@ class BatchAssignment(SampleRange, Protocol):
         ...
 
 
-T = TypeVar("T", bound=BatchAssignment)
-S = TypeVar("S")
-
-
 class ShardProgress(NamedTuple):
     """The current epoch, and the steps and samples that are committed over all epochs."""
 
@@ -147,11 +143,11 @@ class _Peek(NamedTuple):
     """
 
     first: list[Any]
-    rest: Generator[tuple[Any, bool], None, None]
+    rest: Generator[tuple[Any, bool]]
     is_counted: bool = True
 
 
-class BaseShard(ABC, Generic[T]):
+class BaseShard[T: BatchAssignment](ABC):
     """An iterable over one agent's batches.
 
     A *pass* is one ``for`` loop over the shard. It has ``epochs`` epochs, each with its own order. Passes continue the
@@ -356,7 +352,7 @@ class BaseShard(ABC, Generic[T]):
             self._abandon_pass(before)
         self._epochs_before_pass, self._epochs_after_pass = before, before + self.epochs
 
-    def _iterate_pass(self) -> Generator[tuple[Any, bool], None, None]:
+    def _iterate_pass(self) -> Generator[tuple[Any, bool]]:
         """Yields each batch, and whether it counts. One that the script only peeks at in an empty pass does not."""
         waiting_since = time.monotonic()
         read, is_empty = None, True
@@ -536,7 +532,7 @@ class BaseShard(ABC, Generic[T]):
             return total
         return self.epochs * assign(self._initial_ledger, options.shares, options.batch_size).num_steps
 
-    def _open_source(self, open_source: Callable[[LoaderOptions], S]) -> S:
+    def _open_source[S](self, open_source: Callable[[LoaderOptions], S]) -> S:
         """Returns the source of the samples: a new one for each pass, unless its workers are to persist."""
         if self._source is not None and self._source[0] is self.loader_options:
             source: S = self._source[1]
@@ -546,7 +542,7 @@ class BaseShard(ABC, Generic[T]):
         return source
 
     @abstractmethod
-    def _open_reader(self) -> Callable[[], Generator[tuple[T, Any], None, None]]:
+    def _open_reader(self) -> Callable[[], Generator[tuple[T, Any]]]:
         """Returns a function that reads the current pass from the next batch on, each time it is called."""
 
     def _on_handed_out(self, assignment: T) -> None:

@@ -140,7 +140,7 @@ def _entries(column: Any, indices: Tensor) -> Any:
         entries = [column[i] for i in indices.tolist()]
         try:
             return torch.tensor(entries)
-        except (TypeError, ValueError):  # (strings, tensors, ...)
+        except TypeError, ValueError:  # (strings, tensors, ...)
             return default_collate(entries)
     array = np.asarray(column)[indices.numpy()]
     if array.dtype.kind in "biufc":

@@ -107,7 +107,7 @@ class ShardedLoader:
                 "instead, and add up both numbers with agent.sum()"
             )
 
-    def _training_batches(self) -> Generator[Any, None, None]:
+    def _training_batches(self) -> Generator[Any]:
         if self._handle.loader not in (None, self) or not self.shard.has_length_of(self._options):
             self._handle = self._find_handle()
         handle = self._handle

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from numbers import Integral
 from types import EllipsisType
-from typing import Any, Final, TypeAlias, TypedDict
+from typing import Any, Final, TypedDict
 
 import torch
 from torch.utils.data import (
@@ -31,7 +31,7 @@ from stretto.data.column_dataset import as_column_dataset
 from stretto.data.dataset_equality import datasets_equal
 from stretto.errors import UsageError
 
-CollateFunction: TypeAlias = Callable[[list[Any]], Any]
+type CollateFunction = Callable[[list[Any]], Any]
 
 _READING_SETTINGS: Final = (
     "num_workers",
@@ -250,7 +250,7 @@ def length_of(iterable: Any) -> int | None:
     """Returns the length of a sampler or a stream, or None if it has none."""
     try:
         return len(iterable)
-    except (TypeError, NotImplementedError):
+    except TypeError, NotImplementedError:
         return None
 
 

@@ -251,10 +251,10 @@ class Shard(BaseShard[PlannedBatch]):
     def _abandon_pass(self, completed: int) -> None:
         self._abandoned_at = completed
 
-    def _open_reader(self) -> Callable[[], Generator[tuple[PlannedBatch, Any], None, None]]:
+    def _open_reader(self) -> Callable[[], Generator[tuple[PlannedBatch, Any]]]:
         source = self._open_source(open_batch_source)
 
-        def read() -> Generator[tuple[PlannedBatch, Any], None, None]:
+        def read() -> Generator[tuple[PlannedBatch, Any]]:
             return source.batches(self._projected_ledger(), replace(self._options, epochs=self.end_epoch))
 
         return read

@@ -7,7 +7,7 @@ has a single count of batches nevertheless. Agents that train locally use it to 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -17,7 +17,7 @@ from stretto.data.ledger import Ledger
 from stretto.data.shard import Shard
 from stretto.errors import Disagreement
 
-AnyShard: TypeAlias = BaseShard[Any]
+type AnyShard = BaseShard[Any]
 
 
 class ShardTracker:

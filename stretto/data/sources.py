@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Generator, Iterator
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -35,13 +35,10 @@ class SampleRange(Protocol):
     def positions_to_read(self) -> Ranges: ...
 
 
-R = TypeVar("R", bound=SampleRange)
-
-
 class SampleSource(Protocol):
     """Reads samples at given positions."""
 
-    def batches(self, ranges: Iterator[R]) -> Generator[tuple[R, Any], None, None]:
+    def batches[R: SampleRange](self, ranges: Iterator[R]) -> Generator[tuple[R, Any]]:
         """Yields each range with its batch."""
         ...
 
@@ -49,7 +46,7 @@ class SampleSource(Protocol):
 class BatchSource(Protocol):
     """Reads the batches that are planned for an agent."""
 
-    def batches(self, ledger: Ledger, options: PlanOptions) -> Generator[tuple[PlannedBatch, Any], None, None]:
+    def batches(self, ledger: Ledger, options: PlanOptions) -> Generator[tuple[PlannedBatch, Any]]:
         """Yields the planned batches from ``ledger`` on, each with its samples."""
         ...
 
@@ -60,7 +57,7 @@ class PlannedSource:
     def __init__(self, source: SampleSource, order: SampleOrder) -> None:
         self._source, self._order = source, order
 
-    def batches(self, ledger: Ledger, options: PlanOptions) -> Generator[tuple[PlannedBatch, Any], None, None]:
+    def batches(self, ledger: Ledger, options: PlanOptions) -> Generator[tuple[PlannedBatch, Any]]:
         """See :meth:`BatchSource.batches`."""
         planned = planned_batches(ledger, options, self._order.find_end)
         return self._source.batches(map(self._order.describe, planned))
@@ -73,7 +70,7 @@ class ColumnSource:
         self._columns, self._order = columns, order
         self._pin_memory = pin_memory and torch.accelerator.is_available()
 
-    def batches(self, ranges: Iterator[R]) -> Generator[tuple[R, Any], None, None]:
+    def batches[R: SampleRange](self, ranges: Iterator[R]) -> Generator[tuple[R, Any]]:
         """See :meth:`SampleSource.batches`."""
         for sample_range in ranges:
             batch = self._columns.batch(
@@ -106,7 +103,7 @@ class MapDatasetSource:
             **reading,
         )
 
-    def batches(self, ranges: Iterator[R]) -> Generator[tuple[R, Any], None, None]:
+    def batches[R: SampleRange](self, ranges: Iterator[R]) -> Generator[tuple[R, Any]]:
         """See :meth:`SampleSource.batches`."""
         requested: deque[R] = deque()
         self._requests.set_ranges(ranges, requested)
@@ -124,14 +121,14 @@ class _Requests:
         self._order, self._seed = order, seed
         self._requests: Iterator[Any] = iter(())
 
-    def set_ranges(self, ranges: Iterator[R], requested: deque[R]) -> None:
+    def set_ranges[R: SampleRange](self, ranges: Iterator[R], requested: deque[R]) -> None:
         """Yields ``ranges`` from now on. Each is appended to ``requested`` when the ``DataLoader`` requests it."""
         self._requests = self._make_requests(ranges, requested)
 
     def __iter__(self) -> Iterator[Any]:
         return self._requests
 
-    def _make_requests(self, ranges: Iterator[R], requested: deque[R]) -> Iterator[Any]:
+    def _make_requests[R: SampleRange](self, ranges: Iterator[R], requested: deque[R]) -> Iterator[Any]:
         for sample_range in ranges:
             requested.append(sample_range)
             keys = self._order.read(sample_range.epoch, sample_range.positions_to_read)

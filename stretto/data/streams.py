@@ -40,7 +40,7 @@ class StreamSource:
         self._reader = StreamReader(stream, type(options.dataset).__name__, options.seed, options.num_workers)
         self._merge_samples = options.merge_samples
 
-    def batches(self, ledger: Ledger, options: PlanOptions) -> Generator[tuple[PlannedBatch, Any], None, None]:
+    def batches(self, ledger: Ledger, options: PlanOptions) -> Generator[tuple[PlannedBatch, Any]]:
         """Yields the planned batches from ``ledger`` on, each with its samples."""
         while ledger.epoch < options.epochs:
             assignment = assign(ledger, options.shares, options.batch_size)

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from torch import Tensor
 
@@ -19,8 +19,6 @@ from stretto.federated.messages import encode_weights
 from stretto.federated.rounds import Federation
 from stretto.federated.storage import FederationStorage
 from stretto.federated.updates import Task
-
-T = TypeVar("T")
 
 TICK_SECONDS: Final = 0.5
 """How often threads that wait look whether something has changed."""
@@ -77,7 +75,7 @@ class Hub:
         self._storage, self._saved_rounds = storage, len(federation.history)
         self._encoded: dict[tuple[str, int], list[Tensor]] = {}
 
-    def update(self, change: Callable[[], T]) -> T:
+    def update[T](self, change: Callable[[], T]) -> T:
         """Change the state of the training, save the round if one has ended, and hand out the tasks that result.
 
         Raises:
@@ -123,11 +121,11 @@ class Hub:
             self._saved_rounds = len(self.federation.history)
             self._storage.save(self.federation)
 
-    def _attempt(self, change: Callable[[], T]) -> T:
+    def _attempt[T](self, change: Callable[[], T]) -> T:
         """Return ``change()``. An error that is not the fault of a client ends the server."""
         try:
             return change()
-        except (Disagreement, NetworkError):
+        except Disagreement, NetworkError:
             raise
         except Exception as e:
             self.error = self.error or e

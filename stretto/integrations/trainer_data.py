@@ -6,14 +6,12 @@ import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Any, TypeVar
+from typing import Any
 
 from torch.utils.data import DataLoader
 
 from stretto.agent.agent import Agent
 from stretto.data import Shard
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +96,7 @@ class TrainingData:
         completed = self._ask(lambda shard: shard.completed_epochs) - self._epochs_before
         return completed + 1 - self.steps_until(completed + 1) / self.steps_per_epoch
 
-    def _ask(self, question: Callable[[Shard], T]) -> T:
+    def _ask[T](self, question: Callable[[Shard], T]) -> T:
         """Return something about the shard. In an agent of several processes only the first one has it."""
 
         def answer() -> T:

@@ -340,7 +340,7 @@ class Progress:
     def state_dict(self) -> dict[str, Any]:
         """Return the state as plain values."""
         trainer = self._trainer
-        counts = asdict(trainer.state) | {"stateful_callbacks": {}}
+        counts: dict[str, Any] = asdict(trainer.state) | {"stateful_callbacks": {}}
         callbacks = [callback.state()["attributes"] for callback in self._callbacks]
         return {"state": json.dumps([counts, callbacks]), "logged": trainer._globalstep_last_logged}
 

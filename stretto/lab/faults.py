@@ -9,11 +9,11 @@ from __future__ import annotations
 import random
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 from stretto.errors import UsageError
 
-Kind: TypeAlias = Literal["kill", "coordinator", "stop", "cut"]
+type Kind = Literal["kill", "coordinator", "stop", "cut"]
 """``kill``: SIGKILL to the processes of an agent; ``coordinator``: SIGKILL to the coordinator; ``stop``: SIGSTOP and
 later SIGCONT; ``cut``: a host is disconnected for a while."""
 

@@ -199,7 +199,7 @@ def _host(entry: Any, number: int, path: Path) -> Host:
     if port.isdecimal() and (":" not in address or address.endswith("]")):  # (an IPv6 address has several colons)
         if not 0 < int(port) < 65536:
             raise UsageError(f"{where} ({entry['name']}): {port} in its address is not a port")
-        return Host(**entry | {"address": address.strip("[]"), "outer_port": int(port)})
+        entry = {**entry, "address": address.strip("[]"), "outer_port": int(port)}
     return Host(**entry)
 
 

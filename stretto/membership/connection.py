@@ -130,7 +130,7 @@ class Connection:
             while isinstance(self.sock, ssl.SSLSocket) and self.sock.pending():
                 messages += self._read_stage()
             return messages
-        except (BlockingIOError, ssl.SSLWantReadError):
+        except BlockingIOError, ssl.SSLWantReadError:
             return []
         except ssl.SSLWantWriteError:
             self._tls_wants_write = True
@@ -154,7 +154,7 @@ class Connection:
                 del self._unsent[: self.sock.send(self._unsent)]
             if self.closing:
                 socket.socket.shutdown(self.sock, socket.SHUT_WR)
-        except (BlockingIOError, ssl.SSLWantWriteError, ssl.SSLWantReadError):
+        except BlockingIOError, ssl.SSLWantWriteError, ssl.SSLWantReadError:
             pass
         except OSError as e:
             self._error = e

@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
-from typing import Final, TypeAlias
+from typing import Final
 
 from stretto.core.words import own_words
 from stretto.errors import NetworkError, PeerLost, Refused
@@ -25,7 +25,7 @@ CONNECT_TIMEOUT: Final = 3.0
 AUTHENTICATION_TIMEOUT: Final = 5.0
 """Seconds for the authentication of a known process. Allows for several round trips in a bad network."""
 
-DialResult: TypeAlias = socket.socket | Suspicion
+type DialResult = socket.socket | Suspicion
 
 
 class Dialer:

@@ -6,7 +6,6 @@ The state machine does no I/O. It returns these values, and its caller carries t
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from stretto.core.user_messages import UserMessage
 from stretto.membership.messages import Message, Participant, View, Vote
@@ -144,7 +143,7 @@ class StopServer:
     """All agents have left, so this server can stop."""
 
 
-Effect: TypeAlias = (
+type Effect = (
     Send
     | Dial
     | ContactLeader

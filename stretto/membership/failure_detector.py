@@ -26,7 +26,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from statistics import median
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 MIN_TIMEOUT: Final = 1.5
 MAX_TIMEOUT: Final = 2.5
@@ -43,7 +43,7 @@ _HISTORY: Final = 64
 _STOPPED_STATES: Final = ("T", "t")
 """States in ``/proc/PID/stat``: stopped by a signal, and by a debugger."""
 
-FailureKind: TypeAlias = Literal["closed", "stopped", "cut", "half-open", "slow"]
+type FailureKind = Literal["closed", "stopped", "cut", "half-open", "slow"]
 """What is wrong with a process: its connection was closed; it is stopped; its machine cannot be reached; the other side
 no longer knows the connection; it is alive and keeps the others waiting."""
 

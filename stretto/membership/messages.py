@@ -10,7 +10,7 @@ another name than its field, ``field(name=...)`` gives the name of the field.
 from __future__ import annotations
 
 import struct
-from typing import Annotated, Final, TypeAlias
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta, Struct, field
@@ -31,15 +31,15 @@ STORE_UID: Final = (1 << 31) - 1
 
 _length = struct.Struct("!I")
 
-Uid: TypeAlias = Annotated[int, Meta(ge=1, lt=1 << 31)]
-Label: TypeAlias = Annotated[int, Meta(ge=UNASSIGNED_LABEL, lt=2 * FIRST_SERVER)]
-Round: TypeAlias = Annotated[int, Meta(ge=0)]
-ViewNumber: TypeAlias = Annotated[int, Meta(ge=0)]
-_NumAgents: TypeAlias = Annotated[int, Meta(ge=1, le=MAX_AGENTS)]
-_Name: TypeAlias = Annotated[str, Meta(max_length=256)]
-_Text: TypeAlias = Annotated[str, Meta(max_length=4096)]
-_Addresses: TypeAlias = Annotated[tuple[_Name, ...], Meta(max_length=64)]
-_Labels: TypeAlias = Annotated[tuple[Label, ...], Meta(max_length=2 * MAX_AGENTS)]
+type Uid = Annotated[int, Meta(ge=1, lt=1 << 31)]
+type Label = Annotated[int, Meta(ge=UNASSIGNED_LABEL, lt=2 * FIRST_SERVER)]
+type Round = Annotated[int, Meta(ge=0)]
+type ViewNumber = Annotated[int, Meta(ge=0)]
+type _NumAgents = Annotated[int, Meta(ge=1, le=MAX_AGENTS)]
+type _Name = Annotated[str, Meta(max_length=256)]
+type _Text = Annotated[str, Meta(max_length=4096)]
+type _Addresses = Annotated[tuple[_Name, ...], Meta(max_length=64)]
+type _Labels = Annotated[tuple[Label, ...], Meta(max_length=2 * MAX_AGENTS)]
 
 
 class _Message(Struct, frozen=True, forbid_unknown_fields=True, tag_field="kind"):
@@ -347,7 +347,7 @@ class RunFinished(_Message, frozen=True, tag="finished"):
     """All agents have left, so servers can stop."""
 
 
-Message: TypeAlias = (
+type Message = (
     Hello
     | Waiting
     | Denied

@@ -457,7 +457,7 @@ class MembershipService:
         for address in join_addresses:
             try:
                 sock, uid = connect(address, credentials, ANYONE, f"the process at {address}")
-            except (OSError, NetworkError):
+            except OSError, NetworkError:
                 continue
             if uid not in known and not self._closing:
                 self._loop.call_soon(lambda sock=sock, uid=uid: self._add_leader_connection(uid, sock))  # type: ignore[misc]

@@ -7,13 +7,13 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import groupby
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 COLOURS: Final = ("#4f7fe0", "#e8a02f", "#dc5a55", "#52a8a0", "#5aa64b", "#d873b0", "#9a6bd8", "#8a8f98")
 _LEFT, _TOP, _BOTTOM, _HEAD, _MARGIN = 56, 8, 32, 28, 12
 _MOST_TICKS: Final = 6
-_Range: TypeAlias = tuple[float, float]
-_Place: TypeAlias = Callable[[float], float]
+type _Range = tuple[float, float]
+type _Place = Callable[[float], float]
 
 
 class Line(NamedTuple):

@@ -7,7 +7,7 @@ else, and the web page receives events from other machines.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Any, Final, TypeAlias, get_args
+from typing import Annotated, Any, Final, get_args
 
 import msgspec
 from msgspec import Meta, Struct
@@ -17,13 +17,13 @@ from stretto.monitoring.overview import Overview
 OBSERVED_LOSS: Final = "stretto/loss"
 """The name under which the loss of ``agent.observe()`` is logged."""
 
-_Label: TypeAlias = Annotated[int, Meta(ge=0, lt=1 << 20)]
-_Count: TypeAlias = Annotated[int, Meta(ge=0, le=1 << 53)]
-_Number: TypeAlias = Annotated[float, Meta(ge=-1e300, le=1e300)]
-_Text: TypeAlias = Annotated[str, Meta(max_length=4096)]
+type _Label = Annotated[int, Meta(ge=0, lt=1 << 20)]
+type _Count = Annotated[int, Meta(ge=0, le=1 << 53)]
+type _Number = Annotated[float, Meta(ge=-1e300, le=1e300)]
+type _Text = Annotated[str, Meta(max_length=4096)]
 
 
-_Wall: TypeAlias = Annotated[float, Meta(ge=0, le=1e12)]
+type _Wall = Annotated[float, Meta(ge=0, le=1e12)]
 """Seconds since 1970."""
 
 
@@ -198,10 +198,10 @@ class Training(Event, frozen=True, kw_only=True, tag="training"):
     overview: Overview
 
 
-_Known: TypeAlias = (
+type _Known = (
     Host | HostLost | HostBack | End | Join | Leave | Prepare | Switch | Decide | View | Checkpoint | Resume
 ) | (Recovered | Round | Loss | Return | Pulse | Log | Settings | Training)
-_NAMES: Final = frozenset(kind.__struct_config__.tag for kind in get_args(_Known))
+_NAMES: Final = frozenset(kind.__struct_config__.tag for kind in get_args(_Known.__value__))
 _decode_known: Final = msgspec.json.Decoder(_Known).decode
 decode_head: Final = msgspec.json.Decoder(Head).decode
 

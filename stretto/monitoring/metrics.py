@@ -130,7 +130,11 @@ class AgentMetrics:
         """Return the metrics from such a row."""
         plain = dict(zip(_SCALARS, numbers, strict=False))
         loss, links = numbers[len(_SCALARS) : _FIXED_NUMBERS], numbers[_FIXED_NUMBERS:]
-        return cls(**plain, loss=LossTrend(*loss), links=tuple(map(LinkMetrics, links[::3], links[1::3], links[2::3])))
+        return cls(
+            **plain,
+            loss=LossTrend(*loss),
+            links=tuple(map(LinkMetrics, links[::3], links[1::3], links[2::3], strict=True)),
+        )
 
     @property
     def seconds_per_step(self) -> float:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Literal, TypeAlias
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-_Count: TypeAlias = Annotated[int, Meta(ge=0, le=1 << 53)]
-_Number: TypeAlias = Annotated[float, Meta(ge=-1e300, le=1e300)]
+type _Count = Annotated[int, Meta(ge=0, le=1 << 53)]
+type _Number = Annotated[float, Meta(ge=-1e300, le=1e300)]
 
-MachineState: TypeAlias = Literal[
+type MachineState = Literal[
     "absent",
     "starting",
     "training",
@@ -25,7 +25,7 @@ MachineState: TypeAlias = Literal[
 ]
 """``absent``: the observer has never seen it; ``stalled``: the others no longer wait for its script."""
 
-Fidelity: TypeAlias = Literal["exact", "rounded", "unchecked", "deviation", "local steps"]
+type Fidelity = Literal["exact", "rounded", "unchecked", "deviation", "local steps"]
 """How the model compares with the one that the script trains alone."""
 _VERDICTS: Final[dict[Fidelity, str]] = {
     "exact": "the script's own model",

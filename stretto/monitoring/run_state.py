@@ -200,7 +200,7 @@ class Run:
                 time = max(0.0, event.wall - start)
                 self._handlers[type(event)](event, time)
                 self._start, self._now = start, max(self._now, time)
-        except (KeyError, ValueError):  # written by another version or program, or by an agent that never joined
+        except KeyError, ValueError:  # written by another version or program, or by an agent that never joined
             self._invalid_events += 1
             return False
         return True

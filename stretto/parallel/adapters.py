@@ -149,7 +149,7 @@ def _copy_original(layer: Any) -> None:
 def _has_adapters(place: str) -> bool:
     try:
         return find_adapter_config_file(place) is not None
-    except (OSError, ValueError):  # (loading it as a model says what is wrong)
+    except OSError, ValueError:  # (loading it as a model says what is wrong)
         return False
 
 

@@ -166,5 +166,5 @@ def _written_bytes() -> int:
     """Return what this process has written so far. That includes what Gloo has sent, however slow the network is."""
     try:
         return int(Path("/proc/self/io").read_bytes().split(b"wchar:")[1].split()[0])
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return 0

@@ -154,7 +154,7 @@ class _FormerBuckets:
             saved["came"][3] = list(self._regroup_means(dict(enumerate(saved["came"][3]))).values())
         for unused in saved["landings"]:
             flags = self._regroup(dict(enumerate(unused[2])), divides=False)
-            means = self._regroup(dict(enumerate(map(Bucket.split, self._old, unused[3]))))
+            means = self._regroup(dict(enumerate(map(Bucket.split, self._old, unused[3], strict=False))))
             unused[2:] = list(flags.values()), [torch.cat(pieces) for pieces in means.values()]
 
     def _regroup_means(self, means: Mapping[int, Tensor]) -> dict[int, Tensor]:

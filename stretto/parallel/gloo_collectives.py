@@ -17,10 +17,9 @@ from stretto.core.allocator import long_lived_like
 
 
 def communicate_in_place(unit: Any) -> None:
-    """Let a module of ``fully_shard`` use these collectives. PyTorch 2.8 cannot, and needs more memory."""
-    if hasattr(unit, "set_custom_all_gather"):
-        unit.set_custom_all_gather(_AllGather())
-        unit.set_custom_reduce_scatter(_ReduceScatter())
+    """Let a module of ``fully_shard`` use these collectives."""
+    unit.set_custom_all_gather(_AllGather())
+    unit.set_custom_reduce_scatter(_ReduceScatter())
 
 
 def _allocate(size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:

@@ -19,7 +19,7 @@ from stretto.errors import UnknownName
 from stretto.parallel.process_group import ReplicaGroup
 
 _GPIPE_TAKES_FEW_MICROBATCHES: Final = torch.__version__ >= "2.13"
-"""PyTorch 2.8 and 2.10 refuse fewer microbatches than stages also with ``ScheduleGPipe``."""
+"""PyTorch 2.10 refuses fewer microbatches than stages also with ``ScheduleGPipe``."""
 
 
 @dataclass(frozen=True)

@@ -241,7 +241,7 @@ def _find_files(place: str, revision: str | None) -> list[str]:
         try:
             index = cached_file(place, _INDEX, revision=revision)
             return list(get_checkpoint_shard_files(place, index, revision=revision)[0])
-        except (OSError, ValueError):
+        except OSError, ValueError:
             if Path(place, "adapter_config.json").exists():
                 raise DataError(
                     f"{place} has only adapters, and this model has none: call peft.get_peft_model() before "

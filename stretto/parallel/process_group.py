@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import Any, ClassVar, Final, TypeVar, cast
+from typing import Any, ClassVar, Final, cast
 from zlib import crc32
 
 import torch
@@ -31,7 +31,6 @@ from stretto.parallel.shares import BatchShare
 from stretto.strategies.server_options import ServerOptions
 from stretto.transport.c10d import GLOO_TIMEOUT
 
-T = TypeVar("T")
 KINDS: Final = ("pipeline", "sharded", "tensor")
 """What is split: the sequence of layers; parameters, optimizer state and batch; single layers. The last dimension of
 the mesh communicates most, so its processes are neighbors."""
@@ -191,7 +190,7 @@ class ReplicaGroup:
         """
         self._attendance.meet(call)
 
-    def from_first(self, compute: Callable[[], T]) -> T:
+    def from_first[T](self, compute: Callable[[], T]) -> T:
         """Call a function in the first process, and return its result in all: tensors and plain values."""
         if not self.leads:
             return cast(T, receive_value())
@@ -340,7 +339,7 @@ def _make_mesh(layout: ParallelLayout) -> DeviceMesh:
     """The mesh never uses the default group, so that a collective of the model cannot receive a batch instead."""
     names, sizes = zip(*layout.sizes, strict=True)
     if len(names) == 1:
-        mesh = DeviceMesh.from_group(dist.new_group(), "cpu", mesh_dim_names=names)
+        mesh = DeviceMesh.from_group(cast("dist.ProcessGroup", dist.new_group()), "cpu", mesh_dim_names=names)
     else:
         mesh = init_device_mesh("cpu", sizes, mesh_dim_names=names)
     for group in mesh.get_all_groups():  # (new groups do not take over the timeout)
@@ -371,7 +370,7 @@ def _make_device_mesh(layout: ParallelLayout, device: torch.device) -> DeviceMes
         dist.new_subgroups_by_enumeration(ranks.movedim(i, -1).reshape(-1, size).tolist(), GLOO_TIMEOUT, backend)[0]
         for i, size in enumerate(sizes)
     ]
-    return DeviceMesh.from_group(groups, device.type, ranks, mesh_dim_names=names)
+    return DeviceMesh.from_group(cast("list[dist.ProcessGroup]", groups), device.type, ranks, mesh_dim_names=names)
 
 
 def device_of(team: ReplicaGroup | None) -> torch.device:

@@ -196,12 +196,12 @@ class LeasedShard(BaseShard[Lease]):
         self.set_ledger(self.ledger.abandon_epoch(completed))
         self._reset_sample_progress()
 
-    def _open_reader(self) -> Callable[[], Generator[tuple[Lease, Any], None, None]]:
+    def _open_reader(self) -> Callable[[], Generator[tuple[Lease, Any]]]:
         source = self._open_source(open_sample_source)
         self._leasing_started = False
         return lambda: self._read(source)
 
-    def _read(self, source: SampleSource) -> Generator[tuple[Lease, Any], None, None]:
+    def _read(self, source: SampleSource) -> Generator[tuple[Lease, Any]]:
         if not self._leasing_started:
             self._leasing_started, self._joined_pass = True, False
             self._before_leasing()

@@ -11,7 +11,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 import torch
 from torch import Tensor
@@ -37,7 +37,7 @@ class Rows:
     values: Tensor
 
 
-Update: TypeAlias = Tensor | Rows
+type Update = Tensor | Rows
 """The gradient of a partition: all elements (1-d), or some rows if the partition is of an embedding table."""
 
 

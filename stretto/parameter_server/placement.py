@@ -18,7 +18,7 @@ If no replica is left, a partition continues from the values that agents were se
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import torch
@@ -35,9 +35,6 @@ from stretto.parameter_server.recovery import LastSeenValues, Recovery, choose_s
 _REPORT: Final = 10
 _PLAN: Final = 11
 _KNOWN: Final = 12
-
-
-T = TypeVar("T")
 
 
 class ModelSpec(Struct, frozen=True, forbid_unknown_fields=True, rename={"buckets": "extents", "optimizer": "rule"}):
@@ -314,7 +311,7 @@ def _encode(message: Report | Placement) -> Tensor:
     return torch.frombuffer(bytearray(msgspec.msgpack.encode(message)), dtype=torch.uint8)
 
 
-def _decode(payload: Payload, kind: type[T]) -> T:
+def _decode[T](payload: Payload, kind: type[T]) -> T:
     try:
         return decode_msgpack(payload[0].numpy().data, kind)
     except (msgspec.MsgspecError, RecursionError, ValueError, IndexError) as e:

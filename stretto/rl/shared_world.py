@@ -145,7 +145,7 @@ class SharedWorld(BaseParallelWrapper):  # type: ignore[misc]
         rows[actors + agent.rank, :3] = torch.tensor([1, self._steps, self._fingerprint])
         found = agent.loop.peers_for(_CALL).mean(rows, _CALL)
         found[:, 1:] /= found[:, :1]  # (NaN where nobody has written anything)
-        self._check([(rank, *row[1:3]) for rank, row in enumerate(found[actors:].tolist()) if row[0]])
+        self._check([(rank, row[1], row[2]) for rank, row in enumerate(found[actors:].tolist()) if row[0]])
         return {
             actor: found[i, 1 : 1 + self._widths[actor]].numpy()
             for i, actor in enumerate(self.possible_agents)

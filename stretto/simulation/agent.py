@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from stretto.communicator.messages import Failed, Response
 from stretto.communicator.session import Session
@@ -33,10 +33,7 @@ class Program(Protocol):
     def request_leave(self) -> None: ...
 
 
-P = TypeVar("P", bound=Program)
-
-
-class SimulatedAgent(SimulatedProcess, Generic[P]):
+class SimulatedAgent[P: Program](SimulatedProcess):
     """The process of an agent, or of the coordinator.
 
     Attributes:

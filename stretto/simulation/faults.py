@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 from stretto.core.world import FIRST_SERVER
 from stretto.errors import UnknownName
 from stretto.membership.messages import COORDINATOR_LABEL
 
-_JoinedKind: TypeAlias = Literal[
-    "crash", "trip", "hang", "nan", "replace", "add", "blackout", "late", "split", "slow", "jam"
-]
-Kind: TypeAlias = Literal[
-    "kill", "fall", "power", "restart", "leave", "cut", "stop", "snap", "sever", "suspect", _JoinedKind
-]
+type _JoinedKind = Literal["crash", "trip", "hang", "nan", "replace", "add", "blackout", "late", "split", "slow", "jam"]
+type Kind = Literal["kill", "fall", "power", "restart", "leave", "cut", "stop", "snap", "sever", "suspect", _JoinedKind]
 JOINED_SECONDS: Final = 16.0
 """About as long as joined machines train."""
 

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 import torch
 
@@ -22,7 +22,7 @@ from stretto.simulation.joined.cluster import JoinedCluster
 
 JOINED: Final = "stretto join"
 SHARED_STEPS: Final = "stretto join --divide steps"
-Subject: TypeAlias = Strategy | Literal["stretto join", "stretto join --divide steps"]
+type Subject = Strategy | Literal["stretto join", "stretto join --divide steps"]
 """What is tested: agents with this strategy, or joined machines."""
 FAULT_SECONDS: Final = 4.0
 """Most faults happen in the first seconds of a run, which takes about as long without faults."""

@@ -25,7 +25,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 import torch
 from torch import Tensor
@@ -36,7 +35,7 @@ from stretto.parameter_server.leases import Lease
 from stretto.simulation.checks import InvariantError
 from stretto.strategies.server_options import ServerOptions
 
-Push: TypeAlias = tuple[int, int]
+type Push = tuple[int, int]
 """Identifies a push by the agent's uid and its clock."""
 
 

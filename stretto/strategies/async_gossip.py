@@ -75,8 +75,8 @@ class PairwiseAveraging:
         if answer:
             _add(state, _half(codec, answer, mine, codec_slot))
         state["owed"] = None
-        value = state["value"].clone()
-        return value
+        mixed: Tensor = state["value"].clone()
+        return mixed
 
     async def serve(self, link: Link, codec: Codec, codec_slot: CodecSlot) -> None:
         """Answer requests with the published tensor, and apply the opposite change to it.

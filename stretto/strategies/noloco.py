@@ -76,9 +76,9 @@ class NoLoCo:
             mean_progress = (own[0] - own[1] + received[0] - received[1]) / 2
             half_difference = (own[1] - received[1]) / 2
         momentum = self.momentum * codec_slot.state["momentum"] + self.lr * mean_progress - self.gamma * half_difference
-        slow = slow + momentum
-        codec_slot.state = {**codec_slot.state, "slow": slow, "momentum": momentum}
-        return slow.clone()
+        moved: Tensor = slow + momentum
+        codec_slot.state = {**codec_slot.state, "slow": moved, "momentum": momentum}
+        return moved.clone()
 
     def restart_from(self, x: Tensor, codec: Codec, codec_slot: CodecSlot) -> None:
         """Take ``x`` for the slow weights, with zero momentum."""

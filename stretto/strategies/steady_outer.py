@@ -72,7 +72,7 @@ class Steady:
         velocity = torch.zeros_like(mean) if state is None else state["velocity"].clone()
         sizes, former = [p.numel() for p in parameters], iter(state["tensors"] if state else ())
         tensors = [dict(next(former, {"exchanges": 0, "trust": isotropic.TRUST_GAIN, "gain": 1.0})) for _ in sizes]
-        parts = map(_Part, parameters, step.split(sizes), velocity.split(sizes), tensors)
+        parts = map(_Part, parameters, step.split(sizes), velocity.split(sizes), tensors, strict=False)
         moved = [one for one in parts if not mean.is_meta and (one.step[:_SAMPLE].any() or one.step.any())]
         kinds: dict[bool, list[_Part]] = {}
         for one in moved:

@@ -129,7 +129,7 @@ class MessageShard(Shard):
 
     allows_looks = False  # (the source is closed with each loop)
 
-    def _iterate_pass(self) -> Generator[tuple[Any, bool], None, None]:
+    def _iterate_pass(self) -> Generator[tuple[Any, bool]]:
         trained = self._trained
         self._stream_ended = False
         self._buffer.follow(self.dataset)

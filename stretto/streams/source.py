@@ -6,12 +6,12 @@ import os
 from abc import ABC, abstractmethod
 from codecs import BOM_UTF8
 from collections.abc import Iterator
-from typing import Any, Final, Literal, Protocol, TypeAlias
+from typing import Any, Final, Literal, Protocol
 
 from stretto.core.logging import logger
 from stretto.core.redaction import redact
 
-Start: TypeAlias = Literal["earliest", "latest", "committed"]
+Start = Literal["earliest", "latest", "committed"]
 """Where a stream starts if there is no checkpoint; see ``agent.stream()``."""
 STARTS: Final = ("earliest", "latest", "committed")
 

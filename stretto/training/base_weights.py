@@ -7,7 +7,7 @@ script may have created other ones. A script may change frozen weights, so each 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, TypeAlias, TypeGuard
+from typing import Any, Final, TypeGuard
 
 import torch
 from torch import Tensor, nn
@@ -16,7 +16,7 @@ from stretto.hooks.shared.checksum import checksum
 
 MIN_BYTES: Final = 32 << 20
 """Fewer frozen weights are treated like all others."""
-Key: TypeAlias = tuple[int, str]
+type Key = tuple[int, str]
 """The index of a model, and the name of a parameter in its state dict."""
 
 

@@ -7,14 +7,12 @@ nothing else to do while it waits for an exchange. So all that a synchronizer aw
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import torch
 
-T = TypeVar("T")
 
-
-class Blocking(Generic[T]):
+class Blocking[T]:
     """An awaitable that calls ``wait()`` instead of suspending the coroutine."""
 
     def __init__(self, wait: Callable[[], T]) -> None:
@@ -25,7 +23,7 @@ class Blocking(Generic[T]):
         return self._wait()
 
 
-def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_blocking[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine to its end, with gradients off. It may await only :class:`Blocking` objects."""
     try:
         with torch.no_grad():

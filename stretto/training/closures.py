@@ -11,7 +11,7 @@ its first backward pass loads the state of the others before its optimizer reads
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -21,7 +21,7 @@ from stretto.core import Strategy
 from stretto.errors import UsageError
 from stretto.training.peers import Peers
 
-Closure: TypeAlias = Callable[[], Any]
+type Closure = Callable[[], Any]
 
 
 def check_closures(strategy: Strategy, optimizers: Sequence[Optimizer]) -> None:

@@ -21,7 +21,7 @@ def refuse_second_derivatives(parameters: Iterable[nn.Parameter]) -> None:
     if torch.is_grad_enabled() and is_in_backward():  # (only with create_graph=True)
         for p in parameters:
             if p.grad is not None:
-                p.grad = _Refusal.apply(p.grad.detach(), p)  # type: ignore[no-untyped-call]
+                p.grad = _Refusal.apply(p.grad.detach(), p)
 
 
 class _Refusal(Function):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from itertools import chain
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from torch import nn
 from torch.optim import Optimizer
@@ -45,7 +45,6 @@ from stretto.training.served import ServedSynchronizer
 from stretto.training.switch_request import SwitchRequest
 from stretto.training.synchronizer import Synchronizer
 
-T = TypeVar("T")
 _MAX_GROW_CALLS: Final = 100
 """How often the script is asked to add layers. The limit ends the search if the model never fits."""
 
@@ -212,7 +211,7 @@ class TrainingState:
             add_next()
         return len(self._parameters) > before
 
-    def retry_with_more_layers(self, load: Callable[[], T]) -> T:
+    def retry_with_more_layers[T](self, load: Callable[[], T]) -> T:
         """Return ``load()``. While it raises DataError, let the script add its next layers, and try again."""
         for _ in range(_MAX_GROW_CALLS):
             try:

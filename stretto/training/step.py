@@ -34,7 +34,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Coroutine, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -66,7 +66,6 @@ from stretto.training.served import TrainingStatus
 from stretto.training.services import Services
 from stretto.training.state import TrainingState
 
-T = TypeVar("T")
 END_OF_TRAINING: Final = "the end of the training"
 """The name of the exchange in which all weights are compared."""
 
@@ -558,7 +557,7 @@ class Step:
         are_cleared = not values or (self.weight.value > 0 and not any(x.any() for x in values))
         return are_cleared or not all(x.isfinite().all() for x in values)
 
-    def run(self, exchange: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, exchange: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine of a synchronizer to its end.
 
         Raises:

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import torch
 import torch.distributed as dist
@@ -35,8 +35,8 @@ GLOO_TIMEOUT: Final = timedelta(days=30)
 _GOODBYE: Final = 0
 _POLL_SECONDS, _MAX_POLLS = 0.05, 40
 
-Lost: TypeAlias = Callable[[int, str, bool], None]
-Gloo: TypeAlias = Any
+type Lost = Callable[[int, str, bool], None]
+type Gloo = Any
 """A ``ProcessGroupGloo`` or a store; torch has no types for them."""
 
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import islice
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -37,7 +37,7 @@ _LANE_MASK = 0xFF
 _PART_BYTES = 512 << 10
 """Bytes of a tensor that are received before they are added to another one, so that they are still in the cache."""
 
-LaneDialer: TypeAlias = Callable[[int, Callable[[Mapping[int, socket.socket]], None]], bool]
+type LaneDialer = Callable[[int, Callable[[Mapping[int, socket.socket]], None]], bool]
 """See :meth:`stretto.transport.connector.Connector.dial_lanes`."""
 
 

@@ -190,7 +190,7 @@ class Connector:
     def _accept(self, raw: socket.socket, relayed: bool) -> None:
         try:
             sock, claim = self._authenticate_caller(raw, relayed)
-        except (OSError, NetworkError):
+        except OSError, NetworkError:
             return
         finally:
             self._unauthenticated.release()
@@ -287,7 +287,7 @@ class Connector:
                         reasons.append(f"{route.name}: {e}")
         return "; ".join(reasons)
 
-    def _connections(self, peer: int, attempt: int) -> Generator[tuple[_Route, socket.socket | Exception], None, None]:
+    def _connections(self, peer: int, attempt: int) -> Generator[tuple[_Route, socket.socket | Exception]]:
         """Yield connections that may lead to ``peer``, and errors, for as long as this process has to dial."""
         for routes in self._routes(peer, attempt):
             if not self._is_dialing(peer):

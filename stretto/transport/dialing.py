@@ -8,7 +8,7 @@ import socket
 import threading
 from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from stretto.transport.gateway import ANY_MACHINE, OWN_MACHINE
 from stretto.transport.handshake import GATEWAY, TIMEOUT, Claim, Handshake, authenticate
@@ -20,12 +20,10 @@ _HEAD_START: Final = 0.25
 _ALL_HEAD_STARTS: Final = 1.0
 """Many addresses share about this time. The first one keeps its whole head start."""
 
-_Route = TypeVar("_Route")
 
-
-def race(
-    routes: Sequence[_Route], connect: Callable[[_Route], socket.socket]
-) -> Generator[tuple[_Route, socket.socket | Exception], None, None]:
+def race[Route](
+    routes: Sequence[Route], connect: Callable[[Route], socket.socket]
+) -> Generator[tuple[Route, socket.socket | Exception]]:
     """Yield each route with its connection or its error, the quickest first (RFC 8305, *Happy Eyeballs*).
 
     A route is tried when the caller has rejected a result, or when the route before it has had its head start. The
@@ -34,7 +32,7 @@ def race(
     if len(routes) == 1:
         yield routes[0], _attempt(connect, routes[0])
         return
-    results: queue.SimpleQueue[tuple[_Route, socket.socket | Exception]] = queue.SimpleQueue()
+    results: queue.SimpleQueue[tuple[Route, socket.socket | Exception]] = queue.SimpleQueue()
     untried, running, head_start = list(routes), 0, _HEAD_START
     try:
         while untried or running:
@@ -51,14 +49,14 @@ def race(
             _in_thread(lambda late: _close(late.get()[1]), results)
 
 
-def _attempt(connect: Callable[[_Route], socket.socket], route: _Route) -> socket.socket | Exception:
+def _attempt[Route](connect: Callable[[Route], socket.socket], route: Route) -> socket.socket | Exception:
     try:
         return connect(route)
     except Exception as e:  # (an address that another process has announced may be anything)
         return e
 
 
-def _in_thread(function: Callable[[_Route], object], argument: _Route) -> None:
+def _in_thread[Route](function: Callable[[Route], object], argument: Route) -> None:
     threading.Thread(target=function, args=(argument,), name="stretto-connect", daemon=True).start()
 
 

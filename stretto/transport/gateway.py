@@ -78,7 +78,7 @@ class Gateway:
                 sock = certificate.wrap_server(sock)
             claim, binding = Claim(Purpose.LINE, 0, GATEWAY, ANYONE), certificate.binding(sock)
             caller = authenticate(sock, Handshake(secret, claim, is_dialer=False, binding=binding, is_gateway=True))
-        except (OSError, NetworkError):
+        except OSError, NetworkError:
             sock.close()
         else:
             self.serve(sock, caller)
@@ -92,7 +92,7 @@ class Gateway:
                 self._keep_line(caller.rank, sock)
             else:
                 self._put_through(sock, caller, may_relay=sock.recv(1) == ANY_MACHINE)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             sock.close()
 
     def close(self) -> None:

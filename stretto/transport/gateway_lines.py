@@ -79,7 +79,7 @@ class GatewayLines:
                     for descriptor in descriptors:
                         sock = socket.socket(fileno=descriptor)
                         self._on_call(Purpose(purpose[0]), sock)
-                except (OSError, ValueError):
+                except OSError, ValueError:
                     self._closed.wait(0.1)
 
     def _follow_gateways(self) -> None:
@@ -105,14 +105,14 @@ class GatewayLines:
         """Open a line, and pass it on when a caller takes it. Return how many more callers wait; None if it breaks."""
         try:
             line = self._open_line(address)
-        except (OSError, NetworkError, UsageError, ValueError):
+        except OSError, NetworkError, UsageError, ValueError:
             return None
         self._answering.add(address)
         with self._lock:
             self._waiting.add(line)
         try:
             purpose, waiting, _joined = b"" if self._closed.is_set() else line.recv(3, socket.MSG_WAITALL)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             line.close()
             return None
         finally:

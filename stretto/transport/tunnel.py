@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
-from typing import Final, Protocol, TypeAlias
+from typing import Final, Protocol
 
 from stretto.core import Member
 
-ConnectionCallback: TypeAlias = Callable[[socket.socket], None]
+type ConnectionCallback = Callable[[socket.socket], None]
 CHUNK_BYTES: Final = 1 << 20
 """The most bytes that are carried at once."""
 

@@ -34,7 +34,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from torch import Tensor, nn
 from torch.optim import Adam, Optimizer
@@ -44,7 +44,7 @@ from stretto.workloads.readers.choices import Choices
 from stretto.workloads.result import Baseline
 from stretto.workloads.sequences import Sequences
 
-Split: TypeAlias = tuple[Tensor, Tensor]
+type Split = tuple[Tensor, Tensor]
 """The inputs of a model and its targets.
 
 * Images: float32 in [0, 1], ``[samples, 1, side, side]``; the targets are labels, int64 ``[samples]``.
@@ -56,7 +56,7 @@ Split: TypeAlias = tuple[Tensor, Tensor]
 IGNORED: Final = -100
 """A target that does not count in the accuracy, nor in PyTorch's losses."""
 
-Row: TypeAlias = Mapping[str, Any]
+type Row = Mapping[str, Any]
 """A row of predictions: values of JSON by the name of their column."""
 
 

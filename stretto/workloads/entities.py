@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
-from typing import TypeAlias
 
 import torch
 from torch import Tensor
@@ -15,7 +14,7 @@ from stretto.workloads.readers import conll
 from stretto.workloads.result import Baseline
 from stretto.workloads.taggers import most_likely_tags, shape
 
-_Tags: TypeAlias = tuple[Sequence[int], Sequence[int]]
+type _Tags = tuple[Sequence[int], Sequence[int]]
 """The predicted and the true tags of a sentence."""
 
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -87,9 +87,9 @@ _SUFFIXES: Final = (".conll", ".txt", ".tsv", ".iob", ".iob2", ".bio", ".bmes", 
 _PARTS: Final = (TRAIN, TEST, DEV)
 
 
-Encode: TypeAlias = Callable[[Sequence[Sequence[str]], Mapping[str, Any]], Sequences]
+type Encode = Callable[[Sequence[Sequence[str]], Mapping[str, Any]], Sequences]
 """Returns the inputs of a model for sentences of words, and the metadata of the training data."""
-_Sentences: TypeAlias = list[conll.Sentence]
+type _Sentences = list[conll.Sentence]
 
 
 def find(source: Source, path: Path | None) -> Path:

@@ -11,12 +11,10 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 from stretto.core.logging import logger
 from stretto.monitoring.snapshot import format_duration
-
-T = TypeVar("T")
 
 _QUIET_SECONDS: Final = 2.0
 _LINE_INTERVAL: Final = 5.0
@@ -53,7 +51,7 @@ def phase(name: str, total: int = 0) -> Iterator[Phase]:
         _open.remove(current)
 
 
-def tracked(items: Iterable[T], name: str, total: int) -> Iterator[T]:
+def tracked[T](items: Iterable[T], name: str, total: int) -> Iterator[T]:
     """Yields ``total`` items as the units of a phase."""
     with phase(name, total) as current:
         for item in items:

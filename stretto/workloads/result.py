@@ -314,7 +314,7 @@ class ProgressPipe:
             return
         try:
             os.write(self._pipe, msgspec.json.encode(progress) + b"\n")
-        except (BlockingIOError, BrokenPipeError):
+        except BlockingIOError, BrokenPipeError:
             return
 
     def close(self) -> None:

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -64,7 +64,7 @@ _BASELINE_CHARACTERS: Final = 4_000_000
 """The baseline is fitted to texts of about this size at most, as it has only one core."""
 _BASELINE_WEIGHTS: Final = 1 << 24
 
-Encode: TypeAlias = Callable[[Sequence[str]], Sequences]
+type Encode = Callable[[Sequence[str]], Sequences]
 """Returns the inputs of a model for texts."""
 _IDEOGRAPH: Final = r"[\u3040-\u30ff\u3400-\u9fff]"
 _WORD: Final = re.compile(rf"{_IDEOGRAPH}|\w+|[^\w\s]")

@@ -12,7 +12,7 @@ import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAliasType
 
 import msgspec
 from msgspec import inspect
@@ -68,7 +68,7 @@ def _find_messages(path: Path) -> Iterator[Any]:
             kind = eval(text, vars(module))
         except NameError:  # (a local variable)
             continue
-        if isinstance(kind, type) or hasattr(kind, "__args__"):
+        if isinstance(kind, type | TypeAliasType) or hasattr(kind, "__args__"):
             yield kind
 
 

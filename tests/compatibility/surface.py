@@ -68,7 +68,7 @@ def _documented(module: str, name: str) -> Iterator[str]:
 def _arguments(where: str, thing: Any) -> Iterator[str]:
     try:
         parameters = inspect.signature(thing).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return
     for place, p in enumerate(parameters):
         is_plain = isinstance(p.default, int | float | str | None)

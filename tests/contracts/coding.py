@@ -80,7 +80,7 @@ def same(one: Any, other: Any) -> bool:
         case dict(), dict():
             return one.keys() == other.keys() and all(same(one[key], other[key]) for key in one)
         case (list(), list()) | (tuple(), tuple()):
-            return len(one) == len(other) and all(map(same, one, other))
+            return len(one) == len(other) and all(map(same, one, other, strict=True))
         case _:
             return type(one) is type(other) and one == other
 

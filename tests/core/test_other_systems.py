@@ -24,6 +24,8 @@ def refuse_proc(event, arguments):
         raise FileNotFoundError(2, "No such file or directory", arguments[0])
 
 def c_library(name, *args, **options):
+    if name is not None:
+        raise FileNotFoundError(name)
     if SYSTEM == "Windows":
         raise TypeError("argument of type 'NoneType' is not iterable")
     return object()

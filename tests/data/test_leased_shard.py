@@ -68,7 +68,7 @@ class Server:
         self.leases.set_members(tuple(self.in_training))
 
 
-def batches(server: Server, uid: int, shard: LeasedShard) -> Generator[Any, None, None]:
+def batches(server: Server, uid: int, shard: LeasedShard) -> Generator[Any]:
     """Yields the batches of a shard, and commits each when the next one is requested."""
     for batch in shard:
         server.in_training[uid].append(shard.lease_number)

@@ -68,6 +68,7 @@ def test_a_single_variant_needs_no_search(measure: Measure) -> None:
 
 def test_a_row_replaces_its_runs_and_the_page_shows_only_what_was_measured(measure: Measure, tmp_path: Path) -> None:
     measure("--rows gpt-1*g")
+    assert "| gpt-1g | the script alone" in (tmp_path / "step-times.md").read_text(encoding="utf-8")
     measure("--rows gpt-1g --systems int4 --runs 2")
     page = (tmp_path / "step-times.md").read_text(encoding="utf-8")
     assert "| gpt-10g | Stretto, exact | 0.50 | -800.0 | - | - | - | - |" in page

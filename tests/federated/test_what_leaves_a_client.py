@@ -119,7 +119,7 @@ def test_every_number_of_the_noise_comes_from_the_system_and_is_gaussian() -> No
             torch.manual_seed(0)
             draws.append(noise.apply(torch.zeros(50_000, dtype=torch.float64)))
     assert torch.cat(draws).unique().numel() > 99_990
-    assert stats.kstest(draws[0], "norm", (0, 2)).pvalue > 1e-9
+    assert stats.kstest(draws[0], stats.norm(0, 2).cdf).pvalue > 1e-9
 
 
 def test_with_noise_there_is_no_final_evaluation() -> None:

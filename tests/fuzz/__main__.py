@@ -46,7 +46,7 @@ def frames(rng: random.Random) -> None:
                 at += count
                 for frame, body in reader.advance(count):
                     framing.decode_tensors(frame, bytearray(body))
-    except (ProtocolError, _Stop):
+    except ProtocolError, _Stop:
         pass
 
 

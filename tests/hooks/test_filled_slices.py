@@ -320,7 +320,7 @@ def test_a_comparison_changes_no_buffer_and_no_gradient():
         return [*script.model.buffers(), *gradients, *(p.grad for p in script.model.parameters())]
 
     alone = train(lambda script: [*map(script.differentiate, script.losses())])
-    assert all(map(torch.equal, alone, train(lambda script: Machine(script, 0, fills=True))))
+    assert all(map(torch.equal, alone, train(lambda script: Machine(script, 0, fills=True)), strict=True))
 
 
 def test_small_slices_on_request_warn_of_batch_norm():

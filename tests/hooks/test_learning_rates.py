@@ -102,8 +102,6 @@ def test_an_optimizer_inside_a_wrapper_gets_the_factor_once_and_only_in_its_step
     ],
 )
 def test_local_steps_shorten_the_momentum_of_adam_and_muon_inside_the_step(kind, extra, is_sparse, resume, expected):
-    if kind == "Muon" and not hasattr(torch.optim, kind):
-        pytest.skip("Muon needs PyTorch 2.9")
     weight, rates = torch.zeros(2, 2), LearningRates(None)
     weight.grad = torch.eye(2).to_sparse() if is_sparse else torch.eye(2)
     optimizer = getattr(torch.optim, kind)([{"params": [weight], **extra}], 1.0)

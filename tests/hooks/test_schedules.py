@@ -55,7 +55,7 @@ def train(make, steps, left_out=0, ticks=lambda step: 1, also=lambda optimizer, 
     return used, own
 
 
-@pytest.mark.filterwarnings("error", "ignore:The epoch parameter")  # (SequentialLR of PyTorch 2.8 warns of itself)
+@pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("ticks", [1, 2])
 @pytest.mark.parametrize("name", SCHEDULERS)
 def test_a_schedule_in_steps_reaches_its_end_and_the_script_sees_its_own(name, ticks):

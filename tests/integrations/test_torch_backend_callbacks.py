@@ -125,7 +125,7 @@ def call_as_gloo_allows(agent: Agent, folder: str) -> dict[str, Any]:
             results[f"{dtype} in a destroyed group"] = "was destroyed" in str(e)
     try:
         dist.distributed_c10d._resolve_process_group(name)
-    except (LookupError, RuntimeError):
+    except LookupError, RuntimeError:
         results["a destroyed group's name is free"] = True
 
     torch.manual_seed(0)

@@ -207,7 +207,7 @@ def samples_exports_and_deletes():
     x, _ = draw()
     torch.manual_seed(1)
     PRINTED.extend(torch.multinomial(model.eval()(x)[0].div(5).softmax(1), 1).flatten().tolist())
-    torch.jit.trace(model.head, torch.zeros(8))
+    torch.jit._trace.trace(model.head, torch.zeros(8))
     living = weakref.ref(model)
     MODELS[0] = model = model.head
     gc.collect()
@@ -410,7 +410,7 @@ READS = [
     lambda x: torch.asarray(x.detach(), copy=True),
     lambda x: torch.zeros(1).new_tensor(x),
     lambda x: torch.FloatTensor(x.detach()),
-    lambda x: torch.jit.script(doubled)(x.detach()),
+    lambda x: torch.jit._script.script(doubled)(x.detach()),
     torch.autograd.Variable,
     lambda x: torch.autograd.Variable(x.data),
     lambda x: x.detach().as_subclass(torch.Tensor),

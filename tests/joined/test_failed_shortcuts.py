@@ -48,7 +48,7 @@ def train(fault, machine, accumulate=1, at=50):
                 assert fault != "slice" or len(x.unique(dim=0)) == 8
                 assert fault != "class" or type(output) is torch.Tensor
                 if fault == "placeholder" and number % accumulate == 1:
-                    torch.jit.script(doubled)(output)
+                    torch.jit._script.script(doubled)(output)
             if not number % accumulate:
                 optimizer.step()
                 optimizer.zero_grad()

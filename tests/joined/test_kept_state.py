@@ -290,7 +290,7 @@ UNSEEN = {
     model[2].state = State(torch.zeros(8, 40_000))
     """,
     "average in TorchScript": """
-    @torch.jit.script
+    @torch.jit._script.script
     def average(means: list[torch.Tensor], weights: list[torch.Tensor]):
         for mean, weight in zip(means, weights):
             mean.data.lerp_(weight.data, 0.1)
@@ -300,7 +300,7 @@ UNSEEN = {
         return model(torch.randn(8, 4)).square().mean()
     """,
     "results of TorchScript": """
-    @torch.jit.script
+    @torch.jit._script.script
     def square(y):
         return y.square()
     def find_loss():
@@ -315,7 +315,7 @@ UNSEEN = {
             return nn.functional.linear(x, self.weight, self.bias - self.center) * (1 + 1 / self.calls)
     model = Centered(4, 1)
     vars(model).update(calls=0, center=torch.zeros(1))
-    model = torch.jit.script(model)
+    model = torch.jit._script.script(model)
     optimizer = torch.optim.Adam(model.parameters(), 0.01)
     """,
     "generator and counter in an argument": """

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Generator
 from random import Random
-from typing import TypeAlias
 
 import torch
 from torch import Tensor
@@ -22,9 +21,9 @@ from stretto.parameter_server.partition import PartitionState
 from stretto.parameter_server.push_codec import PushCodec
 from stretto.parameter_server.replica import Replica
 
-Way: TypeAlias = tuple[int, int, int, int]
+type Way = tuple[int, int, int, int]
 """Of which slot, from whom, to whom, by which tag."""
-Life: TypeAlias = Generator[None, None, None]
+type Life = Generator[None]
 """What an agent does; it waits at every ``yield`` until what it asked for is there."""
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import pytest
 import torch
@@ -30,7 +30,7 @@ from stretto.transport.simulated import Simulator
 pytestmark = pytest.mark.network
 SIZE, EPOCHS = 3, 2
 
-Lives: TypeAlias = list[dict[str, Any]]
+type Lives = list[dict[str, Any]]
 
 
 def on_processes(strategy: str, momentum: float = 0.9) -> Lives:
@@ -101,7 +101,7 @@ def test_hierarchical_local_sgd_with_one_agent_per_machine_equals_local_sgd(monk
     assert lives[0]["hosts"] == [0, 1, 2]
 
 
-Weights: TypeAlias = list[Tensor]
+type Weights = list[Tensor]
 """The flat weights of each agent."""
 
 

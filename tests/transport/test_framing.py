@@ -201,7 +201,7 @@ def check_frames_or_protocol_error(data: bytes, pieces: list[int]) -> None:
         for frame, body in feed(FrameReader(place), data, repeat_cuts(pieces)):
             assert len(body) == frame.length <= len(data)
             framing.decode_tensors(frame, bytearray(body))
-    except (ProtocolError, _TooLarge):
+    except ProtocolError, _TooLarge:
         return
 
 

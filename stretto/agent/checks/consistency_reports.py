@@ -11,7 +11,7 @@ import platform
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from zlib import crc32
 
 import msgspec
@@ -30,7 +30,6 @@ from stretto.training.position import Position
 from stretto.training.state import TrainingState
 from stretto.training.step import END_OF_TRAINING
 
-T = TypeVar("T")
 STEPS_BETWEEN_CHECKS: Final = 16
 _PARAMETERS_PER_CHECK: Final = 16
 _ELEMENTS_PER_PARAMETER: Final = 1024
@@ -38,7 +37,7 @@ _MAX_CHECKSUMS: Final = 256
 """The number of checksums in the last report."""
 
 
-def batched(x: Sequence[T], size: int) -> Iterator[Sequence[T]]:
+def batched[T](x: Sequence[T], size: int) -> Iterator[Sequence[T]]:
     """Split a sequence into parts of at most this size."""
     return (x[at : at + size] for at in range(0, len(x), size))
 

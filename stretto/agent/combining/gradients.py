@@ -14,7 +14,7 @@ joined meanwhile made its forward pass alone: it takes part in the exchange and 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -26,7 +26,7 @@ from stretto.training.peers import MAX_NUMBERS, Peers
 from stretto.training.position import Position
 from stretto.training.state import TrainingState
 
-Members: TypeAlias = tuple[int, ...]
+type Members = tuple[int, ...]
 """The ids of the agents that made a forward pass together. Empty if this agent was not among them."""
 
 
@@ -65,7 +65,7 @@ class GradientFlow:
     def sum(self, x: Tensor, call: str) -> Tensor:
         """Return the sum over agents of ``x`` (1-d, float64, on the CPU), with a gradient."""
         self._hold_buckets()
-        total: Tensor = _Sum.apply(x, self, None, call)  # type: ignore[no-untyped-call]
+        total: Tensor = _Sum.apply(x, self, None, call)
         return total
 
     def attach(
@@ -104,7 +104,7 @@ class GradientFlow:
             raise UsageError(f"backward() has reached {call} of an earlier batch: detach its result, or call it again")
         self._is_used, weight = True, self._weight.value
         own = gradient * weight if weight else gradient.nan_to_num() * 0
-        total: Tensor = _Sum.apply(own, self, members, call)  # type: ignore[no-untyped-call]
+        total: Tensor = _Sum.apply(own, self, members, call)
         return total / weight if weight else total * 0
 
 

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from functools import reduce
 from numbers import Number
 from operator import add
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -24,9 +24,9 @@ from stretto.training.peers import Peers
 from stretto.training.position import Position
 from stretto.training.state import TrainingState
 
-Weighted: TypeAlias = Sequence[tuple[Any, float]]
+type Weighted = Sequence[tuple[Any, float]]
 """The value of each agent, with its weight."""
-Combine: TypeAlias = Callable[[Weighted], Any]
+type Combine = Callable[[Weighted], Any]
 _NO_WEIGHT: Final = 1e-6
 """A batch with less weight only repeats samples of another agent."""
 

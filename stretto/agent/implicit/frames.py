@@ -68,8 +68,8 @@ def _find_function_with_loop() -> FrameType | None:
 
 def draws_by_next() -> bool:
     """Whether the batch that is being drawn was asked for by a call such as ``next(iterator)``, not by a loop."""
-    frame, calls = _find_script(), ("CALL", "PRECALL")  # (Python 3.11 makes frequent calls in PRECALL)
-    return frame is not None and _current_operation(frame).startswith(calls)
+    frame = _find_script()
+    return frame is not None and _current_operation(frame).startswith("CALL")
 
 
 def peeks_at_one_batch() -> bool:
@@ -77,7 +77,7 @@ def peeks_at_one_batch() -> bool:
     frame = _find_script()
     if frame is None or "iter" not in frame.f_code.co_names or not draws_by_next():
         return False
-    ignored = ("PRECALL", "LOAD_CONST")  # (a constant is the default of next())
+    ignored = ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")  # (a constant is the default of next())
     before = [one.opname for one in dis.get_instructions(frame.f_code) if one.offset < frame.f_lasti]
     return [name for name in before if name not in ignored][-1:] == ["CALL"]
 

@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass
 from fractions import Fraction
 from functools import lru_cache
-from typing import ClassVar, TypeAlias
+from typing import ClassVar
 
 from torch import Tensor
 
@@ -15,7 +15,7 @@ from stretto.collectives.graphs.undirected import Ring
 from stretto.core.registry import register
 from stretto.errors import UsageError
 
-Matrix: TypeAlias = tuple[tuple[Fraction, ...], ...]
+type Matrix = tuple[tuple[Fraction, ...], ...]
 _EXAMPLE = "weights('1/2 1/4 1/4; 1/4 1/2 1/4; 1/4 1/4 1/2')"
 _WEIGHT = re.compile(r"\d{1,9}/0*[1-9]\d{0,8}|\d{1,9}(\.\d{1,18})?")
 

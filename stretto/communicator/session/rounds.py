@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Generic, Literal, TypeAlias, TypeVar, cast
+from typing import Literal, cast
 
 import msgspec
 from torch import Tensor
@@ -16,7 +16,7 @@ from torch import Tensor
 from stretto.communicator.session.bucket_codecs import BucketMean
 from stretto.errors import Disagreement
 
-Operation: TypeAlias = Literal[
+type Operation = Literal[
     "all_reduce",
     "broadcast",
     "check_equal",
@@ -27,9 +27,8 @@ Operation: TypeAlias = Literal[
     "set_network",
     "average_with_peers",
 ]
-Cancel: TypeAlias = Callable[[], None]
-Result: TypeAlias = Tensor | BucketMean
-T = TypeVar("T")
+type Cancel = Callable[[], None]
+type Result = Tensor | BucketMean
 
 NUMBERS_PER_ROUND = 1 << 15
 """Exchange numbers reserved for each round; the lower half is for its buckets."""
@@ -47,7 +46,7 @@ _ROUND_PERIOD, _CLOCK_PERIOD = _PEERS // NUMBERS_PER_ROUND, (_PARTITIONS - _PEER
 """Numbers of rounds and of clocks repeat after this number; the exchanges that had them before ended long ago."""
 
 
-class ExchangeRequest(msgspec.Struct, Generic[T], tag=True, frozen=True):
+class ExchangeRequest[T](msgspec.Struct, tag=True, frozen=True):
     """A request of the training process to exchange one tensor.
 
     The training process sends it with the location of the tensor in shared memory; the session gets the tensor itself

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 from torch import Tensor
 
@@ -47,7 +47,7 @@ class ServedTraffic(Traffic, Protocol):
     def ask_servers(self, number: int, operation: str, tensor: Tensor, clock: int = 0) -> None: ...
 
 
-CreateTraffic: TypeAlias = Callable[
+type CreateTraffic = Callable[
     [int, SessionContext, ResultReceiver, CodecMeter, Callable[[StrettoError], None]], ServedTraffic
 ]
 """Takes the uid of the process, its context, its trainer, the meter of its codecs, and what to call when all fails."""

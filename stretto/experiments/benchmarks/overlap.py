@@ -62,7 +62,7 @@ class Stack(nn.Module):
         for layer in self.layers:
             x = layer(x)
             if self._sleeps:
-                x = SleepFunction.apply(x)  # type: ignore[no-untyped-call]
+                x = SleepFunction.apply(x)
         return x
 
 

@@ -18,7 +18,7 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from torch import Tensor
 
@@ -229,7 +229,7 @@ class Options:
         return f"stretto bench server --only {part}" + "".join(f" --{name} {value}" for name, value in given.items())
 
 
-Part: TypeAlias = Callable[[Options, Callable[[str], None]], Section]
+type Part = Callable[[Options, Callable[[str], None]], Section]
 
 
 def _push_pull(options: Options, log: Callable[[str], None]) -> Section:

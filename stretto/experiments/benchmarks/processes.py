@@ -26,7 +26,7 @@ import traceback
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Any, Final, NoReturn, TypeAlias
+from typing import Any, Final, NoReturn
 
 import msgspec
 import numpy as np
@@ -138,7 +138,7 @@ def join_communicator(identity: ProcessIdentity, link: str, coordinator: str, se
     return communicator
 
 
-Work: TypeAlias = Callable[[BenchmarkGroup, dict[str, Any]], None]
+type Work = Callable[[BenchmarkGroup, dict[str, Any]], None]
 
 
 def run_group(
@@ -150,7 +150,7 @@ def run_group(
     mpi: bool = False,
     lab: Laboratory | None = None,
     limit: float | None = None,
-) -> Generator[Any, None, None]:
+) -> Generator[Any]:
     """Runs ``work(group, options)`` in ``size`` processes; yields the results that the first one reports.
 
     Args:

@@ -124,14 +124,14 @@ def release(x: Tensor) -> None:
 
 @contextmanager
 def released(tensors: Iterable[Tensor]) -> Iterator[None]:
-    origins = {id(x): (x, *vars(x)[_ORIGIN]) for x in tensors}.values()
-    for x, _, _ in origins:
+    origins = {id(x): (x, vars(x)[_ORIGIN]) for x in tensors}.values()
+    for x, _ in origins:
         release(x)
     try:
         yield
     finally:
-        for origin in origins:
-            track(*origin)
+        for x, (owner, slot) in origins:
+            track(x, owner, slot)
 
 
 def find_tracked(tree: Any) -> list[Tensor]:

@@ -7,7 +7,7 @@ epoch. So the shard must replace the batch sampler inside that wrapper.
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler
@@ -55,7 +55,8 @@ class EpochShards:
         self._read += 1
         order = self._order_of(self._read)
         whole = self._own if self._seat.streams.are_untouched else self._whole
-        return iter(self._cut(divide(whole, self._seat, order), order))
+        batches: Iterable[Any] = self._cut(divide(whole, self._seat, order), order)
+        return iter(batches)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(vars(self).get("_own"), name)

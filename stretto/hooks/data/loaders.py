@@ -187,7 +187,7 @@ class Loaders:
         with keeping(list_global().values() if self.seat.streams.are_untouched and is_main_thread() else ()):
             return length_of(loader)
 
-    def iterate(self, loader: DataLoader[Any], make_iterator: Callable[[], Any]) -> Iterator[Any]:
+    def iterate(self, loader: DataLoader[Any], make_iterator: Callable[[], Iterator[Any]]) -> Iterator[Any]:
         """Return the iterator for the script."""
         if self.find_endless(loader):
             return iter(make_iterator())

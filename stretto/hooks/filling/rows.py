@@ -76,13 +76,13 @@ class Rows(NamedTuple):
 
     def repeat(self, x: Any, fill: Fill) -> Any:
         if getattr(x, "requires_grad", False):
-            return _Repeat.apply(x, self, fill)  # type: ignore[no-untyped-call]
+            return _Repeat.apply(x, self, fill)
         filled = self.take(x, fill.own, fill.sources)
         return type(x)(map(copy.deepcopy, filled)) if isinstance(x, (list, tuple)) else filled
 
     def cut(self, x: Any, fill: Fill) -> Any:
         if getattr(x, "requires_grad", False):
-            return _Cut.apply(x, self, fill)  # type: ignore[no-untyped-call]
+            return _Cut.apply(x, self, fill)
         return self.take(x, fill.size, fill.firsts)
 
     def are_repeated(self, x: Any, fill: Fill) -> bool:

@@ -84,7 +84,7 @@ def connect(value: Tensor, inputs: Sequence[Tensor]) -> Tensor:
         if not inputs and value.numel() <= SMALL and not value.is_inference():  # (quicker than a node in Python)
             return value.detach().requires_grad_().clone()
         inputs = inputs or [torch.zeros((), device="cpu", requires_grad=True)]
-        result: Tensor = _Skipped.apply([value], *inputs)  # type: ignore[no-untyped-call]
+        result: Tensor = _Skipped.apply([value], *inputs)
     return result
 
 

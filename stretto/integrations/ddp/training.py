@@ -22,7 +22,7 @@ import threading
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal
 from weakref import WeakKeyDictionary, WeakSet
 
 import torch
@@ -52,7 +52,7 @@ from stretto.integrations.ddp.schedulers import RATES_DIFFER, Schedulers
 from stretto.integrations.ddp.stand_ins import StandIns
 from stretto.integrations.ddp.watchdog import Watchdog
 
-Use: TypeAlias = Literal["eval()", "state_dict()", "torch.save()"]
+type Use = Literal["eval()", "state_dict()", "torch.save()"]
 _PATIENCE: Final = 300.0
 """Seconds that a rank waits for common weights. The other ranks may be waiting for the file that it is to write."""
 _FREQUENT_USES, _FREQUENT_STEPS = 3, 5

@@ -9,17 +9,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import torch
 from torch import Tensor
 
-Method = TypeVar("Method", bound=Callable[..., Any])
 _FIELDS: Final = {"root": "rootRank", "op": "reduceOp", "timeout": "timeout"}
 """The fields of the options for the arguments of these names."""
 
 
-def operation(
+def operation[Method: Callable[..., Any]](
     options_type: Any = None, *, fields: tuple[str, ...] = (), num_tensors: int = 1
 ) -> Callable[[Method], Method]:
     """Decorate a method of a process group.

@@ -15,7 +15,7 @@ def other_backends(group: Any) -> dict[str, str]:
     """Return the backends of a group for other devices than the CPU; none if stretto has all."""
     try:
         config = dist.distributed_c10d.get_backend_config(group)
-    except (ValueError, AssertionError):  # (the group is still being created)
+    except ValueError, AssertionError:  # (the group is still being created)
         return {}
     pairs = (pair.split(":") for pair in config.split(","))
     return {device: backend for device, backend in pairs if backend != group.name()}

@@ -72,7 +72,7 @@ async def _wait(link: Link, ranks: Sequence[int], into: Sequence[torch.Tensor], 
             await link.recv(rank, 0, x)
             arrived.add(rank)
 
-    waiters: Sequence[Any] = (link.gather(*map(receive, ranks, into)), link.sleep(seconds))
+    waiters: Sequence[Any] = (link.gather(*map(receive, ranks, into, strict=False)), link.sleep(seconds))
     for waiter in waiters:
         waiter.add_done_callback(lambda _: ended.complete())
     await ended

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import torch
 import torch.distributed as dist
@@ -50,8 +50,8 @@ from stretto.integrations.torch_backend.schedule import LinkCoroutine
 from stretto.integrations.torch_backend.shared_memory import DTYPES, SharedMemorySum
 from stretto.integrations.torch_backend.work import PendingWork
 
-Options: TypeAlias = Any
-Work: TypeAlias = Any
+type Options = Any
+type Work = Any
 DEFAULT_TIMEOUT: Final = timedelta(minutes=30)
 _c10d: Any = dist.distributed_c10d
 _ALLREDUCE: Final = AllReduce(Auto())

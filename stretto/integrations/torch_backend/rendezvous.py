@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import torch.distributed as dist
 
@@ -35,9 +35,9 @@ from stretto.errors import NetworkError, UsageError
 from stretto.launch.environment import ProcessIdentity, read_identity
 from stretto.transport import addresses
 
-Store: TypeAlias = Any
+type Store = Any
 """A ``torch.distributed.Store``."""
-Handler: TypeAlias = Callable[..., Iterator[tuple[Store, int, int]]]
+type Handler = Callable[..., Iterator[tuple[Store, int, int]]]
 _PORTS: Final = range(15000, 29000)
 """As for coordinators: below the ports of torchrun and those that Linux uses for outgoing connections."""
 _NUM_PORTS: Final = 8

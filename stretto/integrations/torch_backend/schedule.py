@@ -15,7 +15,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import torch
 
@@ -26,7 +26,7 @@ from stretto.transport import event_loop
 from stretto.transport.event_loop import EventLoop
 from stretto.transport.mesh import Mesh
 
-LinkCoroutine: TypeAlias = Callable[[Link], Coroutine[Any, Any, Any]]
+type LinkCoroutine = Callable[[Link], Coroutine[Any, Any, Any]]
 STAGE: Final = 1024
 _LONGEST_SLEEP: Final = 1e6
 """In seconds; epoll waits for 24 days at most."""

@@ -9,7 +9,7 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, Final, TypeAlias
+from typing import IO, Final
 
 import msgspec
 
@@ -21,7 +21,7 @@ from stretto.launch.hosts.run_folder import RunFolder
 _IDLE_SECONDS: Final = 600.0
 """After a longer interruption, a recent state is worth more than what has arrived, unless that took even longer."""
 
-_Record: TypeAlias = tuple[Backup, dict[str, Stamp]]
+type _Record = tuple[Backup, dict[str, Stamp]]
 
 
 class Outgoing:

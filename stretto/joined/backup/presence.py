@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import cached_property
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec import Struct
@@ -42,8 +42,6 @@ _UNKNOWN: Final = math.inf
 _LABEL: Final = "label"
 _ALIVE: Final = "alive-"
 
-_T = TypeVar("_T")
-
 
 class Label(Struct, frozen=True, kw_only=True):
     """Later releases must read it, so only fields with defaults may be added.
@@ -66,9 +64,9 @@ class Label(Struct, frozen=True, kw_only=True):
     variables: dict[str, str] = {}
 
 
-def in_time(request: Callable[[], _T]) -> _T:
+def in_time[T](request: Callable[[], T]) -> T:
     """Return ``request()``. Clients of object stores may try for many minutes."""
-    answer = Future[_T]()
+    answer = Future[T]()
 
     def ask() -> None:
         try:

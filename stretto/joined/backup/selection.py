@@ -92,7 +92,7 @@ def _find_periodic(paths: list[Path], history: TrainingHistory) -> set[str]:
         if of_trainer := [path for path in paths if step_of(path.name)]:
             return _find_periodic_of_trainer(of_trainer, state["save_strategy"]) - {state["best"]}
         return _find_periodic_of_lightning(state["callbacks"])
-    except (OSError, ValueError, LookupError, TypeError, ZeroDivisionError):
+    except OSError, ValueError, LookupError, TypeError, ZeroDivisionError:
         return set()
 
 

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import groupby
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 from msgspec import Struct
@@ -42,7 +42,7 @@ _FILES: Final = "files"
 _HELPERS: Final = 3
 _MANIFEST: Final = re.compile(r"\d+-[0-9a-f]+\.json")
 
-ReadFile: TypeAlias = Callable[[FolderEntry], Iterable[bytes]]
+type ReadFile = Callable[[FolderEntry], Iterable[bytes]]
 
 
 class Damage(DataError):

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Final, NamedTuple, TypeAlias
+from typing import IO, Final, NamedTuple
 
 from stretto.hooks.files.undo_log import ARCHIVE, DISCARDED
 
@@ -30,7 +30,7 @@ class Stamp(NamedTuple):
     modified: int
 
 
-Listing: TypeAlias = dict[bytes, Stamp]
+type Listing = dict[bytes, Stamp]
 
 
 def list_files(folder: Path) -> Listing:

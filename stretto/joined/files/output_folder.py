@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Final, Literal, TypeAlias
+from typing import IO, Final, Literal
 
 import msgspec
 from msgspec import Struct
@@ -43,7 +43,7 @@ _GREETING: Final = b"stretto output "
 _FAILURE: Final = b"stretto failure "
 _CHUNK_BYTES: Final = 1 << 20
 
-Stream: TypeAlias = IO[bytes] | io.BufferedIOBase
+type Stream = IO[bytes] | io.BufferedIOBase
 
 
 class FolderEntry(Struct, frozen=True):

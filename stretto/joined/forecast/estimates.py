@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -13,7 +13,7 @@ from stretto.joined.forecast.assumed_run import NOTHING, REFUSED, AssumedLink, A
 from stretto.joined.forecast.profile import ScriptProfile
 from stretto.joined.protocol.checks import count_memory
 
-_Model: TypeAlias = Literal["same", "rounded", "may differ", "differs"]
+type _Model = Literal["same", "rounded", "may differ", "differs"]
 _PROCESS_BYTES: Final = 500_000_000
 
 

@@ -72,7 +72,7 @@ def _read_file(path: str) -> str:
     try:
         with Path(path).open("rb") as file:
             data = file.read(_MAX_FILE_BYTES)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise UsageError(
             f"what stands before -- is no invitation ({_SCHEME}...) and no file that can be read; write `stretto join "
             "INVITATION -- COMMAND`, or begin a run with --machines, --hosts or --local"

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from stretto.core.logging import logger
 from stretto.errors import NetworkError
@@ -25,7 +25,6 @@ from stretto.transport.handshake import ANYONE, TIMEOUT, Claim, Handshake, Purpo
 from stretto.transport.sockets import configure
 from stretto.transport.tls import make_certificate
 
-T = TypeVar("T")
 _ATTEMPTS: Final = 6
 _SILENT_SECONDS: Final = 900.0
 """The sender waits for a step of its script, which may be evaluating."""
@@ -87,7 +86,7 @@ class FileService:
 
         return self.call_until_done(source, talk)
 
-    def call_until_done(self, source: Callable[[], int], talk: Callable[[Stream], T]) -> T:
+    def call_until_done[T](self, source: Callable[[], int], talk: Callable[[Stream], T]) -> T:
         """The same as :meth:`call`, with several attempts."""
         causes = []
         for attempt in range(_ATTEMPTS):
@@ -98,7 +97,7 @@ class FileService:
                 causes.append(str(e))
         raise OSError("; ".join(dict.fromkeys(causes)))
 
-    def call(self, label: int, talk: Callable[[Stream], T]) -> T:
+    def call[T](self, label: int, talk: Callable[[Stream], T]) -> T:
         """Return what ``talk`` makes of a connection to the same service of the machine with this label."""
         with self._connect(label) as sock, sock.makefile("rwb") as stream:
             configure(sock)

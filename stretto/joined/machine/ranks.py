@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from multiprocessing.connection import Connection, wait
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
 from stretto.errors import UsageError
 from stretto.hooks.encoding import decode, encode
@@ -21,8 +21,7 @@ from stretto.hooks.messages.gradients import Gradients, Proceed, Reply
 from stretto.hooks.messages.leader import Answer, Interrupt, Question
 from stretto.hooks.messages.rounds import Arrival, Order, Proposal, Refuse, Resume
 
-Release: TypeAlias = Resume | Reply | Interrupt
-T = TypeVar("T", Arrival, Gradients)
+type Release = Resume | Reply | Interrupt
 _PATIENCE: Final = 600.0
 """Seconds that the first rank at a sync point waits for the last one. They have just averaged their gradients."""
 _PROPOSAL_SECONDS: Final = 10.0
@@ -100,7 +99,7 @@ class Ranks:
             del self._questions[connection]
             _send(connection, answer)
 
-    def _find_all(self, kind: type[T]) -> list[T] | None:
+    def _find_all[T: (Arrival, Gradients)](self, kind: type[T]) -> list[T] | None:
         found = [x for rank in sorted(self._arrivals) if isinstance(x := self._arrivals[rank], kind)]
         return found if found and len(found) == found[0].ranks else None
 
@@ -158,7 +157,7 @@ class Ranks:
             return
         try:
             arrival: Arrival | Gradients | Proposal | Question = decode(connection.recv_bytes())
-        except (OSError, EOFError):
+        except OSError, EOFError:
             self._drop(connection)
             return
         if connection in self._former:
@@ -216,7 +215,7 @@ class Ranks:
                 if not connection.poll(seconds):
                     return False
                 self.answers[rank] = connection.recv_bytes()
-            except (OSError, EOFError):
+            except OSError, EOFError:
                 ended.append(connection)
         for connection in ended:
             self._drop(connection)

@@ -69,7 +69,7 @@ class Updates:
         zeros = torch.zeros(_SKETCH)
         for own, shared in self._pairs(blocks):
             if own.numel() > _CHUNK // 8:
-                yield from map(torch.sub, own.view(-1).split(_CHUNK), shared.view(-1).split(_CHUNK))
+                yield from map(torch.sub, own.view(-1).split(_CHUNK), shared.view(-1).split(_CHUNK), strict=True)
                 continue
             small += [(own - shared).view(-1), zeros[: -own.numel() % _SKETCH]]
             numel += own.numel()

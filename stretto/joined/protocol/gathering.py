@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import zlib
-from typing import TypeVar
 
 import msgspec
 
 from stretto.core.decoding import decode_msgpack
 from stretto.joined.protocol.ports import Group
 
-T = TypeVar("T")
-
 
 class CutOff(Exception):
     """The other machines have gone on without this one."""
 
 
-def gather(group: Group, own: T, kind: type[T]) -> dict[int, T]:
+def gather[T](group: Group, own: T, kind: type[T]) -> dict[int, T]:
     """Return the value of each machine by its label, the oldest machine first.
 
     Raises:

@@ -11,7 +11,7 @@ import math
 import statistics
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Final, TypeAlias
+from typing import Final
 
 from msgspec import structs
 
@@ -32,7 +32,7 @@ _OUT_OF_LINE: Final = 20.0
 _NORM_DECAY: Final = 0.99
 """The factor by which the largest recent norm fades in each step."""
 
-NewSlots: TypeAlias = Mapping[Slot, tuple[int, int]]
+type NewSlots = Mapping[Slot, tuple[int, int]]
 """Slots that the run does not have yet, each with the machine whose values win, and their checksum."""
 
 

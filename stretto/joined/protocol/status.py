@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from msgspec import Struct
 
@@ -17,7 +17,7 @@ from stretto.hooks.shared.reasons import Reason
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunState
 
-State: TypeAlias = Literal["spare", "starting", "stepping", "waiting", "ending", "finished", "failed"]
+type State = Literal["spare", "starting", "stepping", "waiting", "ending", "finished", "failed"]
 """``spare``: it runs no script; ``starting``: the script has yet to make its first steps; ``waiting``: it
 has made its steps for the next round; ``ending``: its ranks have ended, but not its command.
 """

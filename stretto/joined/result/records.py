@@ -6,7 +6,6 @@ import hashlib
 import os
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -15,8 +14,6 @@ from stretto.core.decoding import decode_json
 from stretto.joined.files.output_files import Listing
 from stretto.launch.hosts.run_folder import RunFolder, replace_file
 from stretto.launch.state_folder import state_folder
-
-_Record = TypeVar("_Record", bound=Struct)
 
 
 class Holding(Struct, frozen=True, kw_only=True):
@@ -104,7 +101,7 @@ def _owner_file(folder: Path) -> Path:
     return state_folder() / "outputs" / hashlib.sha256(os.fsencode(os.path.realpath(folder))).hexdigest()[:32]
 
 
-def _load(path: Path, kind: type[_Record]) -> _Record | None:
+def _load[Record: Struct](path: Path, kind: type[Record]) -> Record | None:
     with suppress(OSError, msgspec.MsgspecError):
         return decode_json(path.read_bytes(), kind)
     return None

@@ -8,7 +8,6 @@ import sys
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeAlias
 
 import msgspec
 from msgspec import Struct
@@ -93,7 +92,7 @@ class AskWorth(Struct, frozen=True, tag=True):
     runs: tuple[str, ...]
 
 
-Request: TypeAlias = Inspect | Take | CreateFolders | Ask | SendFolder | SendFile | SendBackup | TakeBackup | AskWorth
+type Request = Inspect | Take | CreateFolders | Ask | SendFolder | SendFile | SendBackup | TakeBackup | AskWorth
 
 
 class Weights(Struct, frozen=True, order=True):

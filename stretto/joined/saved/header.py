@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable
 from inspect import get_annotations
 from pathlib import Path
-from typing import IO, Any, Final, Literal, TypeAlias
+from typing import IO, Any, Final, Literal
 
 import msgspec
 from msgspec import Struct
@@ -29,7 +29,7 @@ from stretto.joined.protocol.run_state import Cadence, RunConfig, RunState
 from stretto.joined.protocol.sharing import AllReduceState, PlanState, ProbedLink, QuantizationCheck, Sharing
 from stretto.joined.saved import format as saved
 
-Worth: TypeAlias = tuple[bool, int]
+type Worth = tuple[bool, int]
 """Whether a state is complete, and its step. A resume takes the greatest."""
 NOTHING: Final[Worth] = (False, -1)
 

@@ -143,7 +143,7 @@ def read_run(path: Path) -> SavedRun:
         if checksum(header, tensors) != metadata["checksum"]:
             raise DataError(f"{path} is damaged: its checksum is wrong")
         return SavedRun(decode_header(header), tensors)
-    except (UsageError, DataError):
+    except UsageError, DataError:
         raise
     except (KeyError, ValueError, msgspec.MsgspecError) as e:
         raise DataError(f"{path} is damaged or no saved run: {e}") from e

@@ -59,9 +59,9 @@ install_stretto() {
     source=$1 log="$root/install.log" wanted="Stretto with PyTorch $torch${requirements:+ and $requirements}"
     unset UV_CONSTRAINT UV_OVERRIDE UV_TORCH_BACKEND  # an image pins the packages of its training with these
     find_uv >"$log" 2>&1 || fail "there is no uv, and pip cannot fetch it (see $log$there); install uv or pip$there"
-    "$place/bin/python" -V >>"$log" 2>&1 ||
-        uv venv --no-project --allow-existing --python '>=3.11,<3.15' "$place" >>"$log" 2>&1 ||
-        fail "uv cannot set up Python 3.11 to 3.14 (see $log$there); install such a Python$there"
+    "$place/bin/python" -c 'import sys; sys.exit(sys.version_info < (3, 14))' >>"$log" 2>&1 ||
+        uv venv --no-project --allow-existing --python '>=3.14,<3.16' "$place" >>"$log" 2>&1 ||
+        fail "uv cannot set up Python 3.14 or 3.15 (see $log$there); install such a Python$there"
     if pip_setting no-index | grep -Eqix '1|y|yes|t|true|on'; then
         install_with_torch --no-index ||
             fail "pip has no-index, and uv cannot install $wanted from its find-links; see $log$there"

@@ -130,7 +130,9 @@ def _pack_wheel() -> bytes:
     }
     files |= {f"{info}/{name}": (installed.read_text(name) or "").encode() for name in ("METADATA", "entry_points.txt")}
     files[f"{info}/WHEEL"] = b"Wheel-Version: 1.0\nGenerator: stretto\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
-    files[f"{info}/RECORD"] = "".join([*map(_record, files, files.values()), f"{info}/RECORD,,\n"]).encode()
+    files[f"{info}/RECORD"] = "".join(
+        [*map(_record, files, files.values(), strict=True), f"{info}/RECORD,,\n"]
+    ).encode()
     with zipfile.ZipFile(packed := io.BytesIO(), "w") as wheel:
         for name, content in files.items():
             wheel.writestr(zipfile.ZipInfo(name), content, zipfile.ZIP_DEFLATED)  # (no dates, so the digest stays)

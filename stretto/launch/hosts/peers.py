@@ -15,7 +15,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 import msgspec
 from cryptography.fernet import InvalidToken
@@ -50,8 +50,6 @@ _SEARCH_SECONDS: Final = 10.0
 """Between two searches for an invited host that others are in contact with. It may accept no connections."""
 _STARTS_PER_PLACE: Final = 1 << 20
 """So the beats of a host are later than all beats of the one that had its place before."""
-
-_Kind = TypeVar("_Kind")
 
 
 def exchange(address: str, message: Message) -> Message | None:
@@ -98,7 +96,7 @@ def _read_line(sock: socket.socket) -> bytes:
     return bytes(data)
 
 
-def _decode(line: bytes, secret: str, kind: type[_Kind]) -> _Kind | None:
+def _decode[Kind](line: bytes, secret: str, kind: type[Kind]) -> Kind | None:
     with contextlib.suppress(InvalidToken, msgspec.MsgspecError), _DECODING:
         return decode_json(make_cipher(secret, _PURPOSE).decrypt(line), kind)
     return None

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TypeAlias
-
 from msgspec import Struct
 
 from stretto.launch.hosts.run import Job, Message, Run, Tunnel
@@ -123,5 +121,5 @@ class Problem(Struct, frozen=True, tag=True):
     reason: str
 
 
-Request: TypeAlias = Check | Probe | OpenTunnels | Follow
-Answer: TypeAlias = Facts | Reached | Opened | Update | Problem
+type Request = Check | Probe | OpenTunnels | Follow
+type Answer = Facts | Reached | Opened | Update | Problem

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
 from itertools import zip_longest
 from pathlib import Path
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -385,7 +385,7 @@ def plan_attempt(hosts: tuple[Host, ...], founders: Iterable[int], restarts: Res
     return Attempt(first=first, founders=founders, size=sum(host.agents for host in hosts), restarts=restarts)
 
 
-AgentState: TypeAlias = Literal["starting", "joining", "training", "blocked", "leaving", "finished", "dead"]
+type AgentState = Literal["starting", "joining", "training", "blocked", "leaving", "finished", "dead"]
 """``starting``: it begins with the other founders; ``joining``: it has yet to receive the model; ``blocked``: it waits
 for a majority; ``leaving``: its script goes on after the training; ``dead``: it is not restarted.
 """

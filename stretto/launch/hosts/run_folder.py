@@ -37,7 +37,7 @@ from collections.abc import Container
 from datetime import UTC, datetime
 from functools import reduce
 from pathlib import Path
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 
@@ -85,8 +85,8 @@ _NOTES_OF_START: Final = (
 _BLOCK_BYTES: Final = 1 << 20
 _LINE: Final = re.compile(r"([0-9-]{10}T[0-9:.]{12}\+00:00) ([a-z-]+) (.*)", re.DOTALL)
 
-Stream: TypeAlias = Literal["output.log", "events.jsonl"]
-Note: TypeAlias = Literal[
+type Stream = Literal["output.log", "events.jsonl"]
+type Note = Literal[
     "pid",
     "identity",
     "bar",

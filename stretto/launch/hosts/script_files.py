@@ -65,7 +65,7 @@ def changed_files(files: Mapping[str, str]) -> list[str]:
 def _imported_files(path: Path, source: bytes, root: Path) -> Iterator[Path]:
     try:
         tree = ast.parse(source)
-    except (SyntaxError, ValueError):  # Python reports it when the script runs
+    except SyntaxError, ValueError:  # Python reports it when the script runs
         return
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):

@@ -13,7 +13,7 @@ import tempfile
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 import msgspec
 
@@ -36,10 +36,6 @@ _SSH_FAILED: Final = 255
 _REFUSAL: Final = re.compile("Permission denied|Too many authentication failures")
 _KEY_FAILED: Final = "Host key verification failed"
 _KEY_CHANGED: Final = re.compile("HAS CHANGED|REVOKED HOST KEY|DNS SPOOFING|differs from the key")
-
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
-_Expected = TypeVar("_Expected", bound=Answer)
 
 
 class HostError(NetworkError):
@@ -112,7 +108,7 @@ class Session:
         """End the connection, from any thread."""
         self._process.kill()
 
-    def ask(self, request: Request, expected: type[_Expected]) -> _Expected:
+    def ask[Expected: Answer](self, request: Request, expected: type[Expected]) -> Expected:
         """Send a request and return the answer.
 
         Raises:
@@ -173,7 +169,7 @@ def is_here(run: Run, index: int) -> bool:
     return run.hosts[index].machine == socket.gethostname() and RunFolder(run.name, index).path.exists()
 
 
-def for_all(function: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
+def for_all[Item, Result](function: Callable[[Item], Result], items: Iterable[Item]) -> list[Result]:
     """Call a function for all hosts at once.
 
     Raises:

@@ -9,7 +9,7 @@ import hmac
 import importlib
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import msgspec
 
@@ -26,8 +26,6 @@ SESSION_TIMEOUT: Final = 5.0
 """Seconds after which the store considers a silent process dead. Servers may enforce a higher minimum."""
 SCHEMES: Final = {"zk": "zookeeper", "etcd": "etcd", "etcds": "etcd"}
 """The module for each URL scheme. ZooKeeper also needs the optional extra ``zookeeper``."""
-
-_Value = TypeVar("_Value", View, Participant)
 
 
 class Store(Protocol):
@@ -129,7 +127,7 @@ class Signer:
         body = msgspec.msgpack.encode(value)
         return self._signature(type(value), body) + body
 
-    def verify(self, kind: type[_Value], data: bytes) -> _Value:
+    def verify[Value: (View, Participant)](self, kind: type[Value], data: bytes) -> Value:
         """Returns the value of signed bytes.
 
         Raises:

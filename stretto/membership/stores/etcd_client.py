@@ -208,7 +208,7 @@ class Stream:
         """Returns the next line, or None if the stream has ended or nothing has arrived before the timeout."""
         try:
             data = self._response.readline(_MAX_RESPONSE_BYTES)
-        except (OSError, ValueError, http.client.HTTPException):
+        except OSError, ValueError, http.client.HTTPException:
             data = b""
         if data:
             return _parse_json(data)

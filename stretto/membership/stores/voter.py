@@ -13,7 +13,7 @@ from __future__ import annotations
 import queue
 import threading
 from collections.abc import Callable
-from typing import Final, TypeAlias
+from typing import Final
 
 from stretto.errors import NetworkError
 from stretto.membership.messages import STORE_UID, Accepted, Decide, Prepare, Promise, Propose
@@ -22,8 +22,8 @@ from stretto.membership.stores.base import Store
 
 _RETRY_DELAY: Final = 1.0
 
-Request: TypeAlias = Prepare | Propose
-Answer: TypeAlias = Promise | Accepted | Decide
+type Request = Prepare | Propose
+type Answer = Promise | Accepted | Decide
 
 
 def answer_request(store: Store, request: Request) -> Answer:

@@ -82,7 +82,7 @@ class ZooKeeper:
                 self._run(lambda: self._client.create_async(self._view_path, data))
             else:
                 self._run(lambda: self._client.set_async(self._view_path, data, view.number - 2))
-        except (NodeExistsError, BadVersionError):
+        except NodeExistsError, BadVersionError:
             pass  # another process was first, or this view was written before the connection broke
         except NoNodeError:
             raise NetworkError(
@@ -145,7 +145,7 @@ class ZooKeeper:
                 raise NetworkError(f"ZooKeeper has not answered for {STORE_TIMEOUT:g} s; is it running?") from e
             except _RETRIABLE:
                 time.sleep(_RETRY_DELAY)
-            except (NodeExistsError, BadVersionError, NoNodeError):
+            except NodeExistsError, BadVersionError, NoNodeError:
                 raise
             except KazooException as e:
                 raise NetworkError(

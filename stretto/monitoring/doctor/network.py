@@ -177,7 +177,7 @@ class NetworkCheck:
             return PeerReport(address=other, facts=about, secret=True, way=way, visits=True)
         except InvalidToken:
             return PeerReport(address=other, secret=False, visits=True)
-        except (OSError, http.client.HTTPException, msgspec.DecodeError, ValueError):
+        except OSError, http.client.HTTPException, msgspec.DecodeError, ValueError:
             has_other_secret = self.refused & _resolve(other)  # (then it may have ended already)
             return PeerReport(address=other, secret=False, visits=True) if has_other_secret else None
         finally:
@@ -221,7 +221,7 @@ class NetworkCheck:
             try:
                 answer = self._ask(connection, "/ways")
                 found = decode_json(answer, tuple[dict[str, LinkMeasurement], frozenset[str]] | None)
-            except (OSError, http.client.HTTPException, msgspec.DecodeError, InvalidToken):
+            except OSError, http.client.HTTPException, msgspec.DecodeError, InvalidToken:
                 return reports  # it has finished already
             finally:
                 connection.close()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from typing import Any, Final, Literal, TypeAlias, get_args
+from typing import Any, Final, Literal, get_args
 
 import numpy as np
 from stable_baselines3 import A2C, DQN, PPO, SAC, HerReplayBuffer
@@ -64,7 +64,7 @@ _SCHEDULES: Final = {"learning_rate": "lr_schedule", "clip_range": "clip_range"}
 """Settings that may be functions, and the attributes that hold these. Their first values must be equal."""
 
 
-Exchanged: TypeAlias = Literal["gradients", "experience"]
+type Exchanged = Literal["gradients", "experience"]
 
 
 def prepare(
@@ -167,7 +167,7 @@ def check_exchange(model: BaseAlgorithm, strategy: Strategy | str, exchange: str
     Raises:
         UsageError: they cannot, or there is no such choice.
     """
-    if exchange not in get_args(Exchanged):
+    if exchange not in get_args(Exchanged.__value__):
         raise UsageError(f"exchange={exchange!r} is unknown: take 'gradients' or 'experience'")
     parsed = parse_strategy_or_auto(strategy)
     if exchange == "gradients":

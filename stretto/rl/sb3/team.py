@@ -5,11 +5,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import reduce
 from typing import Any
 
 import numpy as np
 from stable_baselines3.common.base_class import BaseAlgorithm
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Adam, Optimizer
 
 from stretto.agent.agent import Agent
@@ -233,7 +234,7 @@ class Team:
         while not self._progress.is_update_over():
             self._last_optimizer.zero_grad()
             if self._updates.are_synchronous:  # (the strategy has changed within this update)
-                (0.0 * sum(p.sum() for p in policy.parameters() if p.requires_grad)).backward()
+                reduce(Tensor.add, (0.0 * p.sum() for p in policy.parameters() if p.requires_grad)).backward()
                 nn.utils.clip_grad_norm_(policy.parameters(), self._model.max_grad_norm)
             self._last_optimizer.step()
 

@@ -6,7 +6,7 @@ import mmap
 import random
 import zlib
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 import numpy as np
 import torch
@@ -34,7 +34,7 @@ START_SECONDS: Final = 0.5
 KILLED: Final = 137
 """The exit code after SIGKILL, which ``signal`` lacks on Windows."""
 PARAMETERS: Final = ParameterSet(optimizer=0, number=0)
-Pauses: TypeAlias = Iterator[float | None]
+type Pauses = Iterator[float | None]
 """A loop yields the seconds for which it computes, or None to wait for its machine or its communicator."""
 
 

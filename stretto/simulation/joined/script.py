@@ -6,7 +6,6 @@ import json
 import os
 import zlib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,7 +23,7 @@ from stretto.simulation.channel import SimulatedPort
 from stretto.simulation.joined.command import KILLED, ToyCommand
 from stretto.simulation.joined.timer import Timer
 
-_Row: TypeAlias = NDArray[np.float32]
+type _Row = NDArray[np.float32]
 
 
 class ToyScript:

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -42,7 +42,7 @@ BUCKET_BYTES = 4 << 20
 MIN_ROUND_BYTES = 8 << 20
 """A model is streamed only if its rounds have this size. For a smaller one their delays cost more than the memory."""
 
-BufferRule: TypeAlias = Literal["mean", "broadcast", "local"]
+type BufferRule = Literal["mean", "broadcast", "local"]
 
 
 class Requests(NamedTuple):

@@ -21,7 +21,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -35,7 +35,7 @@ from stretto.core.torch_internals import flatten, uncoalesced_values
 from stretto.errors import Diverged, UsageError
 from stretto.training.buckets.bucket import Bucket
 
-NonFiniteRule: TypeAlias = Literal["warn", "raise", "skip"]
+type NonFiniteRule = Literal["warn", "raise", "skip"]
 RULES: Final = ("warn", "raise", "skip")
 
 

@@ -112,7 +112,9 @@ class MeanGradients:
         """Add other gradients, rescaled to the loss scale of these."""
         for mean, more in zip(self.buckets, other.buckets, strict=True):
             mean.add_(more, alpha=self.loss_scale / other.loss_scale)
-        self.flags = [[*map(max, flags, others)] for flags, others in zip(self.flags, other.flags, strict=True)]
+        self.flags = [
+            [*map(max, flags, others, strict=True)] for flags, others in zip(self.flags, other.flags, strict=True)
+        ]
         self.non_finite |= other.non_finite
 
 

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
-from typing import TypeAlias
 
 from torch import Tensor, nn
 
 from stretto.core.torch_internals import count_uses, has_storage, storage_id
 
-ParameterAndGradient: TypeAlias = tuple[nn.Parameter, Tensor]
+type ParameterAndGradient = tuple[nn.Parameter, Tensor]
 
 
 class KeptGradients:

@@ -486,7 +486,7 @@ class PseudoGradients:
             before = shared if type(update) in (KeepLocalProgress, Interpolate) else _copies(shared)  # (not read)
             sent = piece.select(self._sent_weights[index]) if index in self._sent_weights else weights
             self._step_shared(piece, mean, step, outer_step=outer_step)
-            copy_each(parameters, list(map(update.apply, weights, sent, before, shared)))
+            copy_each(parameters, list(map(update.apply, weights, sent, before, shared, strict=False)))
         elif on_cpu or not mean.elements.is_cpu:
             self._step_shared(piece, mean, step, parameters, outer_step=outer_step)
         else:

@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
-from typing import Final, TypeAlias, cast
+from typing import Final, cast
 
 import torch
 from torch import Tensor, nn
@@ -46,7 +46,7 @@ _DELAYS: Final = 64
 _MIN_DELAY: Final = 1e-3
 """Seconds of a delay below which rounds are not merged."""
 _MAX_MERGED_BYTES: Final = 256 << 20
-_Round: TypeAlias = list[tuple[Piece, BucketPlan]]
+type _Round = list[tuple[Piece, BucketPlan]]
 
 
 @dataclass(frozen=True, slots=True)

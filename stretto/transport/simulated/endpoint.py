@@ -51,7 +51,7 @@ class Flush:
     def __init__(self, endpoint: Endpoint) -> None:
         self._endpoint = endpoint
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         while self._endpoint.queue or self._endpoint.sending_until > self._endpoint.clock.now:
             yield self
 

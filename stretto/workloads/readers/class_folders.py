@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Collection
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
-IsSample: TypeAlias = Callable[[Path], bool]
+type IsSample = Callable[[Path], bool]
 """Returns whether a file is a sample, by its name."""
 
 _TRAINING: Final = ("train", "training")

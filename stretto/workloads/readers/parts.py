@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from stretto.core.logging import logger
 from stretto.errors import DataError
@@ -29,11 +29,9 @@ _WORDS: Final = {
 _SHARD: Final = re.compile(r"\d+-of-\d+.*")
 """Ends the names of files that are one part together, as on Hugging Face."""
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, slots=True)
-class Parts(Generic[T]):
+class Parts[T]:
     """The files or tables for training, for testing, and for choosing the best epoch."""
 
     train: list[T]

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import date, time
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from stretto.errors import DataError
 from stretto.workloads.readers.files import shorten
@@ -17,7 +17,7 @@ MISSING: Final = frozenset(("", "na", "n/a", "#n/a", "nan", "null", "none", "-",
 """What tables have instead of a missing number, in lower case."""
 _MOST_HEADER_ROWS: Final = 4
 
-Record: TypeAlias = tuple[int, list[Any]]
+type Record = tuple[int, list[Any]]
 """The number of the line in which a row begins, and the values of its fields."""
 
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from stretto.core.logging import logger
 from stretto.core.optional_packages import needs_packages
@@ -30,7 +30,7 @@ SUFFIXES: Final = (".csv", ".tsv", ".jsonl", ".ndjson", ".json", ".txt", ".xlsx"
 MOST_CELLS: Final = 50_000_000
 """Largest number of cells in a Parquet file, whose size says little: it stores a repeated value once."""
 
-Tables: TypeAlias = dict[str, Callable[[], Table]]
+type Tables = dict[str, Callable[[], Table]]
 """Functions that return the tables of a file, by the name of their sheet or key. A table is checked only if used."""
 
 _JSON: Final = (".json", ".jsonl", ".ndjson")

@@ -301,7 +301,7 @@ def _single_label(field: str, table: Table, column: int) -> str:
     """
     try:
         labels = ast.literal_eval(field) if re.fullmatch(r"\[.{0,1000}\]", field) else [field]
-    except (ValueError, SyntaxError, TypeError):
+    except ValueError, SyntaxError, TypeError:
         labels = [field]
     if len(labels) > 1:
         raise DataError(

@@ -8,7 +8,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from functools import partial
 from itertools import pairwise
-from typing import Final, TypeAlias
+from typing import Final
 
 from dateutil import parser
 
@@ -40,7 +40,7 @@ _EARLIEST_SECOND: Final = 10**8
 _DAY_ZERO: Final = datetime(1899, 12, 30)
 """Spreadsheets count days from it."""
 
-_Parse: TypeAlias = Callable[[str], datetime]
+type _Parse = Callable[[str], datetime]
 
 
 def is_time(text: str) -> bool:
@@ -114,7 +114,7 @@ def _parsers(text: str, *, day_numbers: bool = True) -> Iterator[_Parse]:
     for parse in dates + numbers:
         try:
             _parse(parse, text)
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             continue
         yield partial(_parse, parse)
 
@@ -169,7 +169,7 @@ def _parse_all(texts: Sequence[str], table: Table) -> list[datetime]:
         times = list[datetime]()
         try:
             times.extend(map(parse, texts))
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             furthest = max(furthest, len(times))
         else:
             found.append(times)

@@ -55,7 +55,7 @@ def divide(lines: Sequence[str], metadata: Mapping[str, Any]) -> list[list[str]]
             return given
         return [word for part in line.split() for word in _longest_matches(piece.findall(part), known)]
 
-    return list(map(words_of, lines, spaced))
+    return list(map(words_of, lines, spaced, strict=False))
 
 
 def _is_line_divided(line: str, words: Sequence[str], known: Collection[str], *, most_are_divided: bool) -> bool:

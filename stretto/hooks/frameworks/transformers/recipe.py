@@ -27,7 +27,7 @@ def read_recipe(trainer: Any, loader: Any, checkpoint: str | None) -> Recipe:
     args = trainer.args
     with torch.no_grad():  # (so the length is the whole one, and fixes no division)
         length = length_of(loader) or 0
-    batches = min(args.gradient_accumulation_steps, length or math.inf)
+    batches = min(args.gradient_accumulation_steps, length or args.gradient_accumulation_steps)
     last_step = args.max_steps if args.max_steps > 0 else None
     can_slice = args.n_gpu <= 1  # With DataParallel, Trainer expects a piece for each GPU.
     is_known = has_mean_loss(trainer) and (batches == 1 or _can_weigh_micro_batches(trainer))

@@ -95,7 +95,7 @@ class Balancer:
     def _make_feasible(self, fractions: tuple[float, ...]) -> tuple[float, ...]:
         """The first fractions are fixed before the shape of a step is known."""
         fitted = fit(fractions, self.micro_batches, self.slices)
-        return fractions if all(map(math.isclose, fractions, fitted)) else fitted
+        return fractions if all(map(math.isclose, fractions, fitted, strict=False)) else fitted
 
     def _rank(self, speeds: Mapping[int, float], holders: Collection[int]) -> list[int]:
         """Return the fastest machines, as many as a step can feed."""

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 from msgspec import Struct
 
 from stretto.hooks.shared.tiles import EXACT
 
-Way: TypeAlias = Literal["alone", "steps", "turns"]
+type Way = Literal["alone", "steps", "turns"]
 """One machine trains; all share each step, as micro-batches or as slices; or they take turns."""
 LEAST_BITS: Final = 4
 ALL_BITS: Final = (EXACT, 8, LEAST_BITS)
