@@ -104,7 +104,7 @@ if __name__ == "sitecustomize":
     if "STRETTO_JOIN" in os.environ:
         _add_package()
         if sys.version_info >= _OLDEST["Python"]:
-            if any(word.startswith("from multiprocessing.") for word in sys.orig_argv):
+            if any("from multiprocessing." in word for word in sys.orig_argv):
                 importlib.import_module(f"{_PACKAGE}.intercept.bystanders").hold_signals()
             importlib.import_module(f"{_PACKAGE}.files.guard").guard_from_start(os.environ["STRETTO_JOIN"])
             importlib.import_module(f"{_PACKAGE}.identity.reads").watch_from_start(os.environ["STRETTO_JOIN"])
