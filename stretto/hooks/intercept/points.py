@@ -221,6 +221,7 @@ LOAD = Point(
     "safetensors.torch:load_file",
     order=[Feature.FIRST_STEPS, Feature.RESUME, Feature.REPLAY, Feature.SHARED_PATHS],
 )
+UNPICKLE = Point("torch.serialization:_legacy_load", order=[Feature.REPLAY])  # For each tensor in pickle.loads().
 OPEN = Point("io:open", order=[Feature.LOGS, Feature.JOURNAL, Feature.REPLAY, Feature.SHARED_PATHS])
 ADD_EVENT = Point(
     "tensorboard.summary.writer.event_file_writer:EventFileWriter.add_event",

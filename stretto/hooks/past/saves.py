@@ -58,6 +58,7 @@ class SavedModels:
 
     def begin_checking(self) -> None:
         points.LOAD.set(Feature.REPLAY, self._load)
+        points.UNPICKLE.set(Feature.REPLAY, self._load)
         if self._is_checking or self._mode.has_save:  # (that has its files)
             return
         self._is_checking = True
