@@ -11,13 +11,16 @@ from typing import Any
 import torch.distributed as dist
 
 
+def is_created(group: Any) -> bool:
+    """Return whether PyTorch has registered the group. It asks a new one some questions before that."""
+    return group in dist.distributed_c10d._world.pg_backend_config
+
+
 def other_backends(group: Any) -> dict[str, str]:
     """Return the backends of a group for other devices than the CPU; none if stretto has all."""
-    try:
-        config = dist.distributed_c10d.get_backend_config(group)
-    except ValueError, AssertionError:  # (the group is still being created)
+    if not is_created(group):
         return {}
-    pairs = (pair.split(":") for pair in config.split(","))
+    pairs = (pair.split(":") for pair in dist.distributed_c10d.get_backend_config(group).split(","))
     return {device: backend for device, backend in pairs if backend != group.name()}
 
 

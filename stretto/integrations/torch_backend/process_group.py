@@ -103,6 +103,8 @@ class StrettoProcessGroup(_ProcessGroup):  # type: ignore[misc]
 
     @property
     def _device_types(self) -> list[torch.device]:
+        if not devices.is_created(self):  # Otherwise PyTorch attaches its flight recorder, which needs a group in C++.
+            return []
         return [torch.device(name) for name in ("cpu", *(devices.other_backends(self) or ["cuda"]))]
 
     def group_for(self, device: torch.device) -> Any:
