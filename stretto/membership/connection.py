@@ -135,6 +135,8 @@ class Connection:
         except ssl.SSLWantWriteError:
             self._tls_wants_write = True
             return []
+        except ssl.SSLError as e:  # After a failed write, OpenSSL no longer names the cause.
+            raise self._error or e from None
 
     def send(self, data: bytes) -> None:
         """Sends encoded messages. What the socket does not take now is sent by :meth:`flush`.
