@@ -20,6 +20,8 @@ from msgspec import inspect
 from stretto.transport import handshake
 
 ROOT = Path(__file__).parents[2]
+PACKAGE = Path(handshake.__file__).parents[1]
+"""It may be an installed wheel."""
 RECORD = Path(__file__).with_name("protocol.txt")
 TYPE_ARGUMENT = {"decode_json": 1, "decode_msgpack": 1, "_decode": -1, "Decoder": 0, "gather": 2, "ask": 2}
 """The functions that read a message, and the place of the argument that is its type."""
@@ -32,8 +34,8 @@ LOCAL_TYPES = {"_LastRun", "_Record", "CoordinatorOptions", "StartResult"}
 def today() -> set[str]:
     """Return a line for each message and each field. No line names a module."""
     lines = {f"protocol {handshake.VERSION}"}
-    for path in (ROOT / "stretto").rglob("*.py"):
-        if path.relative_to(ROOT).parts[1] not in OTHER_PACKAGES:
+    for path in PACKAGE.rglob("*.py"):
+        if path.relative_to(PACKAGE).parts[0] not in OTHER_PACKAGES:
             for kind in _find_messages(path):
                 lines |= {f"bytes {kind}"} if isinstance(kind, str) else describe(kind)
     return lines
@@ -63,7 +65,7 @@ def _find_messages(path: Path) -> Iterator[Any]:
     if not any(f"{name}(" in source for name in TYPE_ARGUMENT):
         return
     for text in set(_type_arguments(source)) - LOCAL_TYPES:
-        module = importlib.import_module(".".join(path.relative_to(ROOT).with_suffix("").parts))
+        module = importlib.import_module(".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts))
         try:
             kind = eval(text, vars(module))
         except NameError:  # (a local variable)
