@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import multiprocessing
 import os
@@ -30,6 +31,7 @@ if not torch.cuda.is_available():
 multiprocessing.set_start_method("fork", force=True)
 gc.disable()  # until all tests are collected: nothing is released before
 gc.set_threshold(20_000)  # (with 700, imports and forks collect garbage all the time)
+atexit.register(gc.unfreeze)  # (Triton would report frozen objects as leaks, below the results of pytest)
 gc.unfreeze = lambda: None  # (the simulator would undo _freeze_objects(), which takes a second to repeat)
 
 hypothesis.settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "quick"))
