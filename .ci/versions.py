@@ -101,7 +101,7 @@ ENVIRONMENTS = {
 }
 OLDEST_FOR_SCRIPTS = ("python=3.10", "pytorch=2.4.1=cpu*")
 OLDER_FRAMEWORKS = {
-    "transformers-4.46": ("transformers==4.46.1", "accelerate==1.0.1"),
+    "transformers-4.47": ("transformers==4.47.0", "accelerate==1.0.1"),
     "transformers-4.51": ("transformers==4.51.3", "accelerate==1.6.0"),
     "transformers-4.57": ("transformers==4.57.6", "accelerate==1.12.0"),
     "lightning-1.9": ("pytorch-lightning==1.9.5", "setuptools<80"),
