@@ -103,7 +103,8 @@ class Rounds:
         if own is not None and plan.state.use.is_spare(own.script.machine) and not new:
             own = None  # Its script is about to be stopped.
         is_all_reduced = self._mode(state).is_synchronous and self._mode(plan.state).is_synchronous
-        has_copy = use.trainer == plan.state.use.trainer or use.is_apart  # (a new trainer makes one for its spares)
+        # A new trainer makes a copy for its spares, unless they all have one of their own first steps.
+        has_copy = use.trainer == plan.state.use.trainer or (use.is_apart and len(plan.weights) == len(statuses))
         may_skip = is_all_reduced and has_copy and may_only_compare(plan, statuses)
         if may_skip and (not _sends_weights(plan, statuses) or self._are_weights_equal(plan, statuses, own)):
             return self._run_without_weights(state, plan, statuses, own)
@@ -361,5 +362,5 @@ class Rounds:
 
 
 def _sends_weights(plan: Plan, statuses: Sequence[Status]) -> bool:
-    """A new machine process enters the group only by an exchange."""
-    return plan.state.use.exchanges or has_newcomer(statuses)
+    """A new machine process enters the group only by an exchange. A script whose update is left out needs one too."""
+    return plan.state.use.exchanges or has_newcomer(statuses) or bool(plan.rejected and plan.weights)

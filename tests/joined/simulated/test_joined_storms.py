@@ -40,6 +40,14 @@ def test_a_sum_that_is_rounded_twice_is_not_taken_for_a_wrong_factor():
     assert not run_seeds([83], SHARED_STEPS, SimulationOptions("storm", 2, 5)).breaks
 
 
+def test_a_script_whose_first_steps_are_left_out_gets_those_of_the_others():
+    assert not run_seeds([5242], SHARED_STEPS, SimulationOptions("storm", 1, 5)).breaks
+
+
+def test_a_spare_that_has_missed_the_first_steps_gets_a_copy():
+    assert not run_seeds([5138], SHARED_STEPS, SimulationOptions("storm", 1, 5)).breaks
+
+
 def test_a_new_spare_begins_again_if_the_trainer_is_lost_before_it_has_a_copy():
     tally = run_seeds([710], SHARED_STEPS, SimulationOptions("storm", 1, 5))
     assert not tally.breaks and tally.outcomes == {"ended": 1}
