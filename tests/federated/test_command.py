@@ -147,6 +147,7 @@ def test_a_server_and_a_client_that_are_killed_in_a_round_continue_with_it(tmp_p
             assert client.stdout is not None and client.stdout.readline() == b"in round 3\n"
         for process in (running[0], running[2]):
             process.kill()
+            process.wait()  # (until then, the server has its port)
         for folder in folders:
             (folder / "goes on").touch()
         running += [start(*server[1:]), start_client(folders[1])]
