@@ -16,6 +16,7 @@ import re
 import sys
 
 _PACKAGE = "_stretto_hooks"
+_MULTIPROCESSING_COMMANDS = ("from multiprocessing.", "import sys; from multiprocessing.forkserver")
 _OLDEST = {"Python": (3, 10), "PyTorch": (2, 4), "NumPy": (1, 24)}
 _IMPORTERS = (
     "accelerate.accelerator",
@@ -104,7 +105,7 @@ if __name__ == "sitecustomize":
     if "STRETTO_JOIN" in os.environ:
         _add_package()
         if sys.version_info >= _OLDEST["Python"]:
-            if any("from multiprocessing." in word for word in sys.orig_argv):
+            if any(word.startswith(_MULTIPROCESSING_COMMANDS) for word in sys.orig_argv):
                 importlib.import_module(f"{_PACKAGE}.intercept.bystanders").hold_signals()
             importlib.import_module(f"{_PACKAGE}.files.guard").guard_from_start(os.environ["STRETTO_JOIN"])
             importlib.import_module(f"{_PACKAGE}.identity.reads").watch_from_start(os.environ["STRETTO_JOIN"])
