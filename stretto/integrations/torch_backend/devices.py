@@ -12,7 +12,7 @@ import torch.distributed as dist
 
 
 def is_created(group: Any) -> bool:
-    """Return whether PyTorch has registered the group. It asks a new one some questions before that."""
+    """Return whether PyTorch has registered the group. PyTorch asks for its devices even earlier."""
     return group in dist.distributed_c10d._world.pg_backend_config
 
 

@@ -103,7 +103,7 @@ class Rounds:
         if own is not None and plan.state.use.is_spare(own.script.machine) and not new:
             own = None  # Its script is about to be stopped.
         is_all_reduced = self._mode(state).is_synchronous and self._mode(plan.state).is_synchronous
-        # A new trainer makes a copy for its spares, unless they all have one of their own first steps.
+        # A new trainer makes a copy for its spares, unless each of them has made the first steps itself.
         has_copy = use.trainer == plan.state.use.trainer or (use.is_apart and len(plan.weights) == len(statuses))
         may_skip = is_all_reduced and has_copy and may_only_compare(plan, statuses)
         if may_skip and (not _sends_weights(plan, statuses) or self._are_weights_equal(plan, statuses, own)):
