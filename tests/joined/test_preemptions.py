@@ -350,11 +350,12 @@ STARTED_WORKERS = """
 import multiprocessing, os, sys, time
 from pathlib import Path
 
+import torch  # (first, since the step must end within 10 s of the signal)
+
 if __name__ != "__main__" and Path("hold").exists():  # (a worker of the second epoch, in the midst of its imports)
     print("a worker starts.", flush=True)
     while Path("hold").exists():
         time.sleep(0.01)
-import torch
 
 if __name__ == "__main__":
     context = multiprocessing.get_context(sys.argv[1])
