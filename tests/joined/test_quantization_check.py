@@ -1,11 +1,14 @@
 """The check of quantization finds the true ratio of a batch's noise to the error, from real gradients."""
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 
-from stretto.hooks.messages.gradients import Gradients
+from stretto.hooks.messages.gradients import Gradients, SummandMeasures
 from stretto.hooks.script.gradients.measures import measure_summand
 from stretto.hooks.script.gradients.parameters import TrainedParameters
+from stretto.joined.machine.script import RunningScript
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.sharing import AllReduceState, QuantizationCheck
 from stretto.joined.protocol.sync.quantization_check import judge
@@ -50,3 +53,17 @@ def test_the_less_noise_a_gradient_has_the_more_bits_it_needs(signal, bits):
 @pytest.mark.parametrize(("first", "second", "bits"), [(0.0, 10.0, 8), (0.0, 300.0, 32), (300.0, 0.0, 4)])
 def test_one_check_is_enough_if_the_noise_has_changed_much(first, second, bits):
     assert check((0.5, 0.5), second, before=check((0.5, 0.5), first)).bits == bits
+
+
+@pytest.mark.parametrize(("are_sharded", "bits"), [(False, 4), (True, 8)])
+def test_the_check_covers_the_shards_of_all_ranks(are_sharded, bits):
+    """Only the shard of rank 1 has a large error."""
+
+    def offer(sign):
+        ranks = [
+            Gradients(global_step=5, sizes=((2,),), fraction=0.5, content=rank * are_sharded, measures=measures)
+            for rank, measures in enumerate(SummandMeasures(1e-4, error, (sign,)) for error in (1e-3, 1.0))
+        ]
+        return RunningScript.gradients.fget(SimpleNamespace(_ranks=SimpleNamespace(gradients=ranks)))
+
+    assert judge(RunState(), {0: offer(1.0), 1: offer(-1.0)}).all_reduce.check.bits == bits

@@ -50,6 +50,10 @@ class SummandMeasures(Message):
     def errors(self) -> dict[int, float]:
         return {8: self.int8, 4: self.int4}
 
+    def __add__(self, other: SummandMeasures) -> SummandMeasures:
+        """Return those of two shards of the gradients together."""
+        return SummandMeasures(self.int8 + other.int8, self.int4 + other.int4, self.sketch + other.sketch)
+
 
 @dataclass(frozen=True)
 class Routine(Message):

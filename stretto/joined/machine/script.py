@@ -488,8 +488,10 @@ class RunningScript:
         if len(sent) == 1:
             return sent[0]
         are_equal = len({(x.sizes, x.content) for x in sent}) == 1
+        first, *others = (x.measures for x in sent)
         return replace(
             sent[0],
+            measures=first if are_equal or first is None else sum(filter(None, others), first),
             sizes=sent[0].sizes if are_equal else tuple(x.sizes[0] for x in sent),
             held=sent[0].held if len({x.held for x in sent}) == 1 else None,
             norm=sent[0].norm if are_equal else math.hypot(*(x.norm for x in sent)),
