@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 import re
 import socket
 from contextlib import suppress
@@ -15,6 +16,7 @@ from stretto.transport.tcp_info import read_round_trip
 
 UNIX_PREFIX: Final = "unix:"
 """Prefix of the addresses of Unix sockets."""
+_DRAWS: Final = 100
 _TCP_NOTSENT_LOWAT: Final = 25
 _MIN_UNSENT_BYTES: Final = 256 << 10
 """Bytes that the kernel may buffer beyond what it is sending; they cannot be taken back when an exchange is dropped."""
@@ -44,6 +46,25 @@ def listen_tcp(host: str = "", port: int = 0) -> socket.socket:
         return socket.create_server((host, port), backlog=256)
     except OSError as e:
         raise UsageError(f"cannot listen on {host or '*'}:{port}: {e.strerror}; choose another port") from e
+
+
+def draw_port(ports: range) -> int:
+    """Return a free port for a server that starts later, also in another process.
+
+    A closed connection leaves it in the state TIME_WAIT. For a minute, :func:`listen_tcp` gets it, but no other draw.
+
+    Raises:
+        UsageError: no port is free.
+    """
+    for port in random.SystemRandom().sample(ports, min(len(ports), _DRAWS)):
+        with suppress(OSError), socket.socket() as listener:
+            listener.bind(("", port))
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            listener.listen()
+            with socket.create_connection(("127.0.0.1", port)):
+                listener.accept()[0].close()
+            return port
+    raise UsageError(f"no port from {ports[0]} to {ports[-1]} is free; name another one with --port")
 
 
 def reserve_tcp(port: int = 0) -> socket.socket:

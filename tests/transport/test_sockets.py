@@ -9,9 +9,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from stretto.errors import UsageError
 from stretto.transport.connection import SocketConnection
 from stretto.transport.records import MAX_RECORD_BYTES, RecordReader, RecordWriter
-from stretto.transport.sockets import adapt_to_rate, can_set_wake_bytes
+from stretto.transport.sockets import adapt_to_rate, can_set_wake_bytes, draw_port, listen_tcp
 from stretto.transport.streams import SealedSocket, open_stream
 
 
@@ -74,3 +75,11 @@ def test_frames_that_are_encrypted_are_sent_although_their_exchange_is_dropped()
             with suppress(BlockingIOError):
                 received += space[: stream.read_into(space)]
         assert received == (b"h" + b"o" * size) * 3 + b"new"
+
+
+def test_a_drawn_port_is_kept_for_its_server_and_not_drawn_again() -> None:
+    port = draw_port(range(29_000, 29_400))
+    with pytest.raises(UsageError, match="no port"):
+        draw_port(range(port, port + 1))
+    with listen_tcp(port=port) as server:
+        assert server.getsockname()[1] == port

@@ -62,7 +62,7 @@ from stretto.launch.local import LaunchOptions
 from stretto.launch.output import print_line
 from stretto.transport import addresses
 from stretto.transport.secret import new_secret
-from stretto.transport.sockets import listen_tcp
+from stretto.transport.sockets import draw_port, listen_tcp
 
 _PATIENCE_SECONDS: Final = 900.0
 """How long a machine looks for the run. A scheduler may start the first machine much later."""
@@ -535,7 +535,7 @@ def _with_own_job(run: Run, request: Request, *, is_home: bool, follows_resume: 
 
 
 def _this_host(port: int | None, outer: tuple[str, ...]) -> Host:
-    port = _free_port(port)
+    port = _wait_for_port(port) if port else draw_port(PORTS)
     ips = addresses.reachable_addresses()
     own = [ip for ip in ips if not addresses.is_loopback(ip)] or ips
     return Host(
@@ -551,11 +551,11 @@ def _this_host(port: int | None, outer: tuple[str, ...]) -> Host:
     )
 
 
-def _free_port(wanted: int | None) -> int:
+def _wait_for_port(wanted: int) -> int:
     deadline = time.monotonic() + _PORT_SECONDS
     while time.monotonic() < deadline:
-        with suppress(UsageError), listen_tcp(port=wanted or random.choice(PORTS)) as listener:
-            return int(listener.getsockname()[1])
+        with suppress(UsageError), listen_tcp(port=wanted):
+            return wanted
         time.sleep(0.1)
     raise UsageError(f"port {wanted} is in use; stretto status shows whether a run has it. Choose another with --port")
 

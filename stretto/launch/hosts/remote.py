@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import importlib.metadata
 import os
-import random
 import select
 import shutil
 import socket
@@ -49,7 +48,7 @@ from stretto.launch.hosts.tunnels import open_tunnel
 from stretto.launch.libraries import restart_with_own_libraries
 from stretto.transport import addresses
 from stretto.transport.handshake import VERSION
-from stretto.transport.sockets import listen_tcp
+from stretto.transport.sockets import draw_port, listen_tcp
 
 PORTS: Final = range(15000, 29000)
 """Below the ports of torchrun, and those that Linux uses for outgoing connections."""
@@ -140,7 +139,7 @@ def _is_working_folder(folder: str) -> bool:
 
 def _take_port(request: Check) -> socket.socket:
     given = request.job.options.ports or (str(request.port) if request.port else "")
-    for port in parse_ports(given) if given else random.sample(PORTS, 100):
+    for port in parse_ports(given) if given else [draw_port(PORTS)]:
         with contextlib.suppress(UsageError):
             return listen_tcp(port=port)
     option = request.job.port_option
