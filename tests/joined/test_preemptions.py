@@ -350,7 +350,7 @@ STARTED_WORKERS = """
 import multiprocessing, os, sys, time
 from pathlib import Path
 
-import torch  # (first, since the step must end within 10 s of the signal)
+import torch
 
 if __name__ != "__main__" and Path("hold").exists():  # (a worker of the second epoch, in the midst of its imports)
     print("a worker starts.", flush=True)
@@ -359,7 +359,7 @@ if __name__ != "__main__" and Path("hold").exists():  # (a worker of the second 
 
 if __name__ == "__main__":
     context = multiprocessing.get_context(sys.argv[1])
-    context.set_forkserver_preload([])
+    context.set_forkserver_preload(["torch"])  # (the step must end within 10 s of the signal)
     (child := context.Process(target=time.sleep, args=(1000,))).start()
     os.kill(child.pid, 15)
     child.join()

@@ -47,6 +47,7 @@ class Machine:
         self.disk.mkdir(exist_ok=True)
         (self.disk / "train.py").write_text(SCRIPT)
         variables = os.environ | {"XDG_STATE_HOME": str(self.disk / "state")}
+        self.output.unlink(missing_ok=True)  # (an earlier command may still write)
         with self.output.open("w") as file:
             command = [sys.executable, "-m", "stretto", *words]
             self._processes.append(subprocess.Popen(command, cwd=self.disk, env=variables, stdout=file, stderr=file))

@@ -30,6 +30,7 @@ VARYING = {
     r"(?<=epoch )\d+": "<n>",
     r"\b[\d.]+(?= (ms|s|MB|times)\b)": "<x>",
     r"(?m)^(stretto: step <n>.*\n)+(?=stretto: step <n>)": "",
+    r"(?m)^\d\| stretto: step <n>.*\n": "",  # (a host says that after a minute)
 }
 
 
