@@ -5,7 +5,7 @@ import os
 import signal
 import sys
 import time
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 
 import torch
@@ -128,6 +128,19 @@ def with_dropout():
     for _ in range(2):
         for x in loader:
             update(optimizer, model(x), x[:, :1])
+
+
+def saves_during_test():
+    """Steps 65 and 66 test the loss again. After a save, Stretto looks at the global variables of a hook."""
+    global x
+    model, optimizer, loader = set_up()
+    model.register_forward_hook(lambda *_: None)
+    for step, x in enumerate(chain(loader, loader), 1):
+        if step in (65, 66):
+            os.kill(os.getpid(), signal.SIGUSR1)
+        optimizer.zero_grad()
+        nn.functional.smooth_l1_loss(model(x), x[:, :1], beta=0.5).backward()
+        optimizer.step()
 
 
 def own_gradients():

@@ -116,3 +116,8 @@ def test_a_local_run_resumes_after_its_last_step_and_may_change_its_division(run
         assert forked.ForkedPopen([sys.executable, SCRIPTS, "waits_for_stop", "alone"]).wait() == 0
         torch.testing.assert_close(ended.saved(0), ended.saved("alone"))
     assert "has no unfinished run" in run("waits_for_stop", "--resume").said
+
+
+def test_a_test_of_the_loss_does_not_take_a_save_for_the_work_of_the_loop(run):
+    ended = run("saves_during_test", "--strategy=allreduce")
+    assert ended.code == 0 and "It matches" in ended.said and "stay whole" not in ended.said

@@ -31,6 +31,7 @@ from ..shared.torch_internals import (
     list_backward_hooks,
     list_hooks,
     list_scripted_attributes,
+    without_modes,
     without_subclasses,
 )
 from .module_copies import describe_copies, rebuild_copy
@@ -476,7 +477,7 @@ def _summarize(variable: _Variable) -> object:
     x = variable.read()
     if type(x) in _PLAIN:
         return repr(x)
-    with without_subclasses():  # (a tensor that was replaced has changed, even if it has its first value again)
+    with without_modes():  # (a tensor that was replaced has changed, even if it has its first value again)
         return write_value(x).text, isinstance(x, Tensor) and (count_writes(x), WeakIdRef(x))
 
 

@@ -27,6 +27,7 @@ from ...messages.rounds import (
     WriteState,
 )
 from ...shared.master_weights import MasterWeights
+from ...shared.torch_internals import without_dispatch_modes
 from ..history.loop_tensors import LoopTensors
 from ..link.connection import MachineConnection
 from ..optimizers.states import OptimizerStates, WeightKeys
@@ -65,8 +66,8 @@ class RankModel:
         self._optimizer_transfer: OptimizerTransfer | None = None
 
     def sync(self, arrival: Arrival, optimizers: Sequence[Optimizer], companions: Companions) -> Resume:
-        """Complete the arrival, and follow the orders of the machine process."""
-        with torch.inference_mode(False), torch.no_grad():
+        """Complete the arrival, and follow the orders of the machine process. No test of the loss sees that."""
+        with torch.inference_mode(False), torch.no_grad(), without_dispatch_modes():
             with self._arriving:
                 arrival = self._describe(arrival, optimizers)
                 if arrival.new:
