@@ -27,6 +27,8 @@ Values: TypeAlias = Sequence[Tensor | None]
 
 _CPU_CHUNK_NUMEL: Final = 3 << 16
 """So many elements go through all operators together, and stay in the cache. A GPU takes all tiles at once."""
+_CPU_EXACT_NUMEL: Final = 1 << 16
+"""The same for exact tiles. A large one is then a chunk by itself, and needs no copy."""
 _CHECKSUM_COLUMNS: Final = 509
 """A prime, so that these columns are not those of a gradient."""
 _DROPPED_BITS: Final = 21
@@ -58,7 +60,7 @@ class TileCodec:
         self._tiles = tiles
         self._precision = precision
         self._shapes = shapes or [(tile.numel,) for tile in tiles]
-        self._parts = [*_divide_into_chunks(tiles, precision, _CPU_CHUNK_NUMEL if device.type == "cpu" else 1 << 62)]
+        self._parts = [*_divide_into_chunks(tiles, precision, is_cpu=device.type == "cpu")]
         self._sizes_by_section = [*zip(*(precision.size_sections(tiles[part]) for part in self._parts), strict=True)]
         self._kept: list[_ExactChunk | _QuantizedChunk] = []
 
@@ -68,37 +70,38 @@ class TileCodec:
         """Write the values times ``factor``. Return norms that together are that of the values.
 
         Args:
-            checksums: gets what :meth:`checksum` would return, from the very copy that is encoded.
+            checksums: gets what :meth:`checksum` would return, from the very memory that is encoded next.
         """
         norms = []
         for chunk, part, sections in zip(self._find_chunks(), self._parts, self._split(out), strict=True):
-            chunk.values.fill(values[part])
+            flat = chunk.values.gather(values[part])
             if checksums is not None:
-                checksums += chunk.values.checksum()
-            norms.append(chunk.encode(sections, factor))
+                checksums += _checksum(flat)
+            norms.append(chunk.encode(flat, sections, factor))
         return norms
 
     def checksum(self, values: Values) -> list[Tensor]:
         """Return vectors of int32 that depend on the bits of each value, and on its position."""
         checksums = []
         for chunk, part in zip(self._find_chunks(), self._parts, strict=True):
-            chunk.values.fill(values[part])
-            checksums += chunk.values.checksum()
+            checksums += _checksum(chunk.values.gather(values[part]))
         return checksums
 
     def decode(self, summands: Sequence[Sections], out: Values, factor: float = 1.0) -> None:
         """Write the sum of the summands, in their order, times ``factor``."""
         for chunk, part, *sections in zip(self._find_chunks(), self._parts, *map(self._split, summands), strict=True):
-            chunk.add(sections)
+            flat = chunk.values.find_vector(out[part])
+            chunk.add(sections, flat)
             if factor != 1:
-                chunk.values.flat.mul_(factor)
-            chunk.values.copy_to(out[part])
+                flat.mul_(factor)
+            if flat is chunk.values.flat:
+                chunk.values.copy_to(out[part])
 
     def add(self, summands: Sequence[Sections], out: Sections) -> None:
         """Encode the sum of the summands, in their order. ``out`` may be one of them."""
         for chunk, result, *sections in zip(self._find_chunks(), *map(self._split, (out, *summands)), strict=True):
-            chunk.add(sections)
-            chunk.encode(result, 1.0)
+            chunk.add(sections, chunk.values.flat)
+            chunk.encode(chunk.values.flat, result, 1.0)
 
     def _split(self, sections: Sections) -> Iterator[Sections]:
         """Return the sections of each chunk."""
@@ -126,13 +129,14 @@ class TileCodec:
         return chunks
 
 
-def _divide_into_chunks(tiles: Tiles, precision: Precision, most: int) -> Iterator[slice]:
+def _divide_into_chunks(tiles: Tiles, precision: Precision, *, is_cpu: bool) -> Iterator[slice]:
     """A chunk has only exact tiles, or only quantized ones."""
     start = 0
     numel = 0
     for number, tile in enumerate(tiles):
         is_other_kind = precision.quantizes(tile) != precision.quantizes(tiles[start])
-        if number > start and (is_other_kind or numel + tile.numel > most):
+        most = _CPU_CHUNK_NUMEL if precision.quantizes(tile) else _CPU_EXACT_NUMEL
+        if number > start and (is_other_kind or (is_cpu and numel + tile.numel > most)):
             yield slice(start, number)
             start = number
             numel = 0
@@ -141,24 +145,46 @@ def _divide_into_chunks(tiles: Tiles, precision: Precision, most: int) -> Iterat
         yield slice(start, len(tiles))
 
 
-class _Values:
-    """The values of a chunk in one vector. ``sizes``: what each tile takes of it, with any padding."""
+def _checksum(flat: Tensor) -> list[Tensor]:
+    """An edit goes unseen only if it keeps the sum of the bits in each row and in each column."""
+    words = flat.view(torch.int32)
+    rest = len(words) % _CHECKSUM_COLUMNS
+    rows, last = words.split_with_sizes([len(words) - rest, rest])
+    rows = rows.view(-1, _CHECKSUM_COLUMNS)
+    return [rows.sum(0, dtype=torch.int32), rows.sum(1, dtype=torch.int32), last.clone()]
 
-    def __init__(self, flat: Tensor, tiles: Tiles, sizes: list[int], shapes: Sequence[Sequence[int]]) -> None:
+
+class _Values:
+    """The values of a chunk in one vector.
+
+    Args:
+        sizes: what each tile takes of it, with any padding.
+        is_exact: whether encoding leaves the vector as it is, so that a tensor of the caller can take its place.
+    """
+
+    def __init__(
+        self, flat: Tensor, tiles: Tiles, sizes: list[int], shapes: Sequence[Sequence[int]], *, is_exact: bool = False
+    ) -> None:
         self.flat = flat
         self._has_padding = len(flat) > sum(tile.numel for tile in tiles)
+        self._may_use_given = is_exact and len(tiles) == 1 and flat.is_cpu
         parts = zip(flat.split_with_sizes(sizes), tiles, shapes, strict=True)
         self._tiles = [(x[: tile.numel] if self._has_padding else x).view(shape) for x, tile, shape in parts]
-        words = flat.view(torch.int32)
-        whole = len(words) - len(words) % _CHECKSUM_COLUMNS
-        self._words = words[:whole].view(-1, _CHECKSUM_COLUMNS)
-        self._last_words = words[whole:]
 
-    def fill(self, values: Values) -> None:
-        own, given = self._pair(values)
-        if self._has_padding or len(own) < len(self._tiles):
-            self.flat.zero_()
-        copy_all(own, given)
+    def find_vector(self, values: Values) -> Tensor:
+        """Return a view of these values if they are such a vector already, and else the chunk's own."""
+        x = values[0]
+        is_alike = self._may_use_given and type(x) is Tensor and x.is_cpu and x.dtype == self.flat.dtype
+        return x.view(-1) if x is not None and is_alike and x.is_contiguous() else self.flat
+
+    def gather(self, values: Values) -> Tensor:
+        """Return a vector with these values."""
+        if (flat := self.find_vector(values)) is self.flat:
+            own, given = self._pair(values)
+            if self._has_padding or len(own) < len(self._tiles):
+                flat.zero_()
+            copy_all(own, given)
+        return flat
 
     def copy_to(self, values: Values) -> None:
         own, given = self._pair(values)
@@ -170,11 +196,6 @@ class _Values:
             return self._tiles, given
         return [own for own, x in zip(self._tiles, values, strict=True) if x is not None], given
 
-    def checksum(self) -> list[Tensor]:
-        """An edit goes unseen only if it keeps the sum of the bits in each row and in each column."""
-        words = self._words
-        return [words.sum(0, dtype=torch.int32), words.sum(1, dtype=torch.int32), self._last_words.clone()]
-
 
 class _ExactChunk:
     """Tiles that are not quantized."""
@@ -182,24 +203,23 @@ class _ExactChunk:
     def __init__(self, tiles: Tiles, shapes: Sequence[Sequence[int]], precision: Precision, scratch: Tensor) -> None:
         self._dtype = torch.float64 if precision.is_double else torch.float32
         flat = scratch[: self.count_scratch(tiles, precision)].view(self._dtype)
-        self.values = _Values(flat, tiles, [tile.numel for tile in tiles], shapes)
+        self.values = _Values(flat, tiles, [tile.numel for tile in tiles], shapes, is_exact=True)
 
     @staticmethod
     def count_scratch(tiles: Tiles, precision: Precision) -> int:
         return precision.size_sections(tiles)[0]
 
-    def encode(self, out: Sections, factor: float) -> Tensor:
-        flat = self.values.flat
+    def encode(self, flat: Tensor, out: Sections, factor: float) -> Tensor:
         torch.mul(flat, factor, out=out[0].view(self._dtype))
         norm: Tensor = torch.linalg.vector_norm(flat)
         return norm
 
-    def add(self, summands: Sequence[Sections]) -> None:
+    def add(self, summands: Sequence[Sections], flat: Tensor) -> None:
         total, *others = (sections[0].view(self._dtype) for sections in summands)
         if not others:
-            self.values.flat.copy_(total)
+            flat.copy_(total)
         for other in others:
-            total = torch.add(total, other, out=self.values.flat)
+            total = torch.add(total, other, out=flat)
 
 
 class _Matrices:
@@ -269,7 +289,8 @@ class _QuantizedChunk:
         """Return the bytes of two copies in float32, and of the codes."""
         return 9 * BLOCK * sum(tile.blocks for tile in tiles)
 
-    def encode(self, out: Sections, factor: float) -> Tensor:
+    def encode(self, flat: Tensor, out: Sections, factor: float) -> Tensor:
+        """``flat`` is the chunk's own vector, here and in :meth:`add`."""
         _, magnitudes, codes, rows, columns = out
         first = self._first
         second = self._second
@@ -278,23 +299,23 @@ class _QuantizedChunk:
         norm: Tensor = torch.linalg.vector_norm(self._rows.flat)
         self._divide(self._rows, rows, factor)
 
-        torch.mul(first.flat, first.flat, out=second.flat)  # (a norm along columns is ten times slower on a CPU)
+        torch.mul(flat, flat, out=second.flat)  # (a norm along columns is ten times slower on a CPU)
         for stack, sums in zip(second.stacks, self._columns.stacks, strict=True):
             torch.sum(stack, 1, keepdim=True, out=sums)
         self._columns.flat.sqrt_()
         self._divide(self._columns, columns, 1.0)
 
-        torch.abs(first.flat, out=second.flat)
+        torch.abs(flat, out=second.flat)
         torch.amax(self._magnitude_bits, 1, out=self._largest_bits).clamp_min_(_MIN_MAGNITUDE)
         largest = self._largest.add_(self._largest, alpha=0)  # (infinity becomes NaN)
         magnitudes.view(torch.bfloat16).copy_(largest)
         torch.div(self._levels, largest, out=largest)
         first.blocks.mul_(self._of_blocks).round_()
         if self._is_packed:
-            self._codes.copy_(first.flat)
+            self._codes.copy_(flat)
             codes.copy_(self._pairs.bitwise_and_(self._low_halves).mul_(self._spread).bitwise_right_shift_(self._byte))
         else:
-            codes.view(torch.int8).copy_(first.flat)
+            codes.view(torch.int8).copy_(flat)
         return norm
 
     def _divide(self, norms: _Scales, out: Tensor, factor: float) -> None:
@@ -309,11 +330,11 @@ class _QuantizedChunk:
             norms.flat.mul_(factor)
         self._first.multiply(norms.stacks)
 
-    def add(self, summands: Sequence[Sections]) -> None:
+    def add(self, summands: Sequence[Sections], flat: Tensor) -> None:
         self._decode(summands[0], self._first)
         for sections in summands[1:]:
             self._decode(sections, self._second)
-            self._first.flat.add_(self._second.flat)
+            flat.add_(self._second.flat)
 
     def _decode(self, sections: Sections, out: _Matrices) -> None:
         _, magnitudes, codes, rows, columns = sections
