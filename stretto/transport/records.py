@@ -10,9 +10,8 @@ one.
 Unlike those of TLS, records are large, so that Python handles few of them. No record marks the end of a stream: a frame
 does (:data:`stretto.transport.framing.GOODBYE`).
 
-Both ends copy the plaintext through a buffer that stays in the core's cache. That costs no time, because AES-GCM would
-stall on a tensor in main memory. It also keeps unverified bytes out of the receiver's tensor: the library decrypts
-before it verifies.
+The receiver copies the plaintext through a buffer that stays in the core's cache. That keeps unverified bytes out of
+its tensor: the library decrypts before it verifies.
 """
 
 from __future__ import annotations
@@ -71,7 +70,7 @@ class RecordWriter:
 
     def __init__(self, secret: bytes) -> None:
         self._keys = _KeySchedule(secret)
-        self._plaintext = _allocate(MAX_RECORD_BYTES)
+        self._gathered = _allocate(_GATHERED_BYTES)
         self._records = _allocate(2 * MAX_RECORD_BYTES)  # (with ample room for headers and tags)
 
     def seal(self, views: Iterable[memoryview], limit: int | None = None) -> tuple[memoryview, int]:
@@ -79,18 +78,23 @@ class RecordWriter:
 
         The records must be sent before the next call reuses their memory.
         """
-        plaintext = self._plaintext[:limit]
-        start = count = end = 0
+        room = min(limit or MAX_RECORD_BYTES, MAX_RECORD_BYTES)
+        gathered = count = end = 0
         for view in views:
-            part = view[: len(plaintext) - count]
-            if count > start and count - start + len(part) > _GATHERED_BYTES:
-                end = self._encrypt(plaintext[start:count], end)
-                start = count
-            plaintext[count : count + len(part)] = part
+            part = view[: room - count]
+            if gathered and gathered + len(part) > _GATHERED_BYTES:
+                end = self._encrypt(self._gathered[:gathered], end)
+                gathered = 0
+            if len(part) > _GATHERED_BYTES:
+                end = self._encrypt(part, end)
+            else:
+                self._gathered[gathered : gathered + len(part)] = part
+                gathered += len(part)
             count += len(part)
-            if count == len(plaintext):
+            if count == room:
                 break
-        end = self._encrypt(plaintext[start:count], end)
+        if gathered:
+            end = self._encrypt(self._gathered[:gathered], end)
         return self._records[:end], count
 
     def _encrypt(self, plaintext: memoryview, at: int) -> int:
