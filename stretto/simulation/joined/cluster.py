@@ -181,10 +181,13 @@ class JoinedCluster(SimulatedCluster):
 
     def _find_obstacle(self) -> str:
         members = [m for a, m in self.machines.items() if a.alive and not a.excluded and m.script is not None]
-        running = [m.script.command for m in members if m.script is not None and not m.script.has_exited]
+        scripts = [m.script for m in members if m.script is not None and not m.script.has_exited]
+        running = [script.command for script in scripts]
         hung = [command for command in running if command.hangs_until == math.inf]
         state = self.observer.snapshots[-1].state if hung else RunState()
         admitted = {machine for machine, own in state.replicas.items() if not own.is_behind}
+        # A new script may have the number of one that the last round has admitted.
+        admitted -= {script.machine for script in scripts if script.report is not None and script.report.is_first}
         active = [command for command in running if command.machine in admitted or not state.sharing.assignments]
         is_stuck = hung and (set(active or running) <= set(hung) or not state.round)
         return super()._find_obstacle() or ("script hangs" if is_stuck else "")

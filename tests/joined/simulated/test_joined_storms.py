@@ -44,6 +44,11 @@ def test_a_script_whose_first_steps_are_left_out_gets_those_of_the_others():
     assert not run_seeds([5242], SHARED_STEPS, SimulationOptions("storm", 1, 5)).breaks
 
 
+def test_a_new_script_waits_for_the_only_one_with_the_weights_while_that_hangs():
+    tally = run_seeds([5461], SHARED_STEPS, SimulationOptions("storm", 1, 5))
+    assert not tally.breaks and tally.outcomes == {"script hangs": 1}
+
+
 def test_a_spare_that_has_missed_the_first_steps_gets_a_copy():
     assert not run_seeds([5138], SHARED_STEPS, SimulationOptions("storm", 1, 5)).breaks
 
