@@ -10,6 +10,8 @@ from enum import Enum
 from typing import Any, Final
 
 _CONTAINERS: Final[dict[str, Any]] = {kind.__name__: kind for kind in (dict, tuple, set, frozenset)}
+_ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
+_PLAIN: Final = (type(None), str, int, float)
 _MESSAGES: Final[dict[str, type]] = {}
 
 
@@ -21,7 +23,7 @@ class Message:
 
 
 def encode(message: Message) -> bytes:
-    return json.dumps(_to_json(message), separators=(",", ":")).encode()
+    return _ENCODER.encode(_to_json(message)).encode()
 
 
 def decode(data: bytes | str) -> Any:
@@ -35,14 +37,14 @@ def decode_field(data: str, name: str) -> Any:
 
 
 def _to_json(x: Any) -> Any:
-    if x is None or isinstance(x, (str, int, float)):
+    if isinstance(x, _PLAIN):
         return x
     if isinstance(x, list):
-        return [_to_json(item) for item in x]
+        return [item if isinstance(item, _PLAIN) else _to_json(item) for item in x]
     if isinstance(x, Enum):
         return {type(x).__name__: [["value", x.value]]}
     if isinstance(x, Message):
-        return {type(x).__name__: [[name, _to_json(value)] for name, value in vars(x).items()]}
+        return {type(x).__name__: [*zip(vars(x), _to_json([*vars(x).values()]), strict=True)]}
     if isinstance(x, dict):
         return {"dict": [[_to_json(key), _to_json(value)] for key, value in x.items()]}
     for name, kind in _CONTAINERS.items():

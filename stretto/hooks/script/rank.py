@@ -462,13 +462,14 @@ class Rank:
         """Tell all that count or time the steps that one has ended."""
         if self._controller.division.is_in_lockstep:
             work = self._controller.work
+            workload = work.workload
             if self._controller.orders.find_turns(self._controller.counter.current_step) is not None:
                 turn = self._controller.orders.turn
                 self.clock.end_turn(is_idle=turn is not None and turn.batch is None)
             else:
-                self._lag.end_step(self.backward.device if work.workload else None)
-                self.clock.end_step(work.workload, is_whole=work.is_whole and self._controller.syncs.has_synced)
-            self.micro_batches.end_step(work.workload)
+                self._lag.end_step(self.backward.device if workload else None)
+                self.clock.end_step(workload, is_whole=work.is_whole and self._controller.syncs.has_synced)
+            self.micro_batches.end_step(workload)
         points.STEP_END.fire()
         self.backward.count_step()
         self.losses.end_step(self._controller.work.contributed_micro_batches)

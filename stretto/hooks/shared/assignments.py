@@ -16,8 +16,10 @@ from typing import Final
 
 from ..encoding import Message
 
-_GOLDEN: Final = Fraction(610, 987)
-"""Its multiples spread evenly, so an odd micro-batch goes to each machine in turn."""
+_TICKS: Final = 2 * 987
+"""The parts of a sample or a micro-batch in which the edges between the machines are counted."""
+_GOLDEN: Final = 2 * 610
+"""In ticks. Its multiples spread evenly, so an odd micro-batch goes to each machine in turn."""
 
 
 @dataclass(frozen=True)
@@ -139,13 +141,14 @@ def _cut(count: int, sizes: tuple[float, ...], place: int, number: int, least: i
     if place >= takers:
         return range(0)
     edges = _find_edges(count, sizes[:takers], min(least, count))
-    shift = (number * _GOLDEN + Fraction(1, 2)) % 1
-    return range(int(edges[place] + shift), int(edges[place + 1] + shift))
+    shift = (number * _GOLDEN + _TICKS // 2) % _TICKS
+    return range((edges[place] + shift) // _TICKS, (edges[place + 1] + shift) // _TICKS)
 
 
 @lru_cache(256)
-def _find_edges(count: int, sizes: tuple[float, ...], least: int) -> list[Fraction]:
-    return [Fraction(0), *accumulate(_find_quotas(count, sizes, least))]
+def _find_edges(count: int, sizes: tuple[float, ...], least: int) -> list[int]:
+    """Return them in whole ticks."""
+    return [0, *(int(edge * _TICKS) for edge in accumulate(_find_quotas(count, sizes, least)))]
 
 
 def _find_quotas(count: int, sizes: tuple[float, ...], least: int) -> list[Fraction]:
