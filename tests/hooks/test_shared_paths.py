@@ -239,6 +239,15 @@ def test_a_script_that_prunes_by_a_listing_keeps_its_last_checkpoints(run, tmp_p
         assert left == {"v3": "new"}
 
 
+@pytest.mark.parametrize("is_training", [False, True])
+def test_a_folder_of_another_copy_exists_once_this_one_has_made_it_or_has_missed_steps(run, is_training):
+    looks = "[os.path.exists(x), os.path.isdir(x), Path(x).is_dir(), x in os.listdir(), Path(x) in Path().glob('*')]"
+    assert run(0, f"paths.is_training = {is_training}; os.makedirs('a/b'); os.mkdir('c')") == "."
+    assert run(1, f"paths.is_training = {is_training}; x = 'a'; assert not any({looks})") == "."
+    assert run(1, f"os.makedirs('a/b'); assert all({looks}) and os.listdir() == ['a']") == "."
+    assert run(1, f"paths.on_falling_behind(); x = 'c'; assert all({looks})") == "."
+
+
 def test_a_copy_lists_the_data_that_it_has_left_to_another_one(run):
     assert run(1, "paths.is_training = True; os.mkdir('data'); save('data/a')") == "."
     assert run(0, "paths.is_training = True; assert os.listdir('data') == ['a']") == "."

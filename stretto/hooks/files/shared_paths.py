@@ -7,6 +7,8 @@
 4. A copy that has no whole version of a log, as after a restart, appends to it only while it leads.
 5. A folder lists the checkpoints that this copy has saved and kept, however far the others are. So a script that
    prunes its checkpoints counts only its own.
+6. A folder that another copy has made exists only once this one makes it too. So a sweep that skips the settings with
+   a folder, or a script that numbers its folders, decides as it does alone. A copy that has missed steps sees all.
 
 A script writes its header only into a new or empty log, so it must not find the lines of a copy that was quicker. But
 a script that has *read* those lines, as of a cache that it extends, must keep them.
@@ -56,6 +58,7 @@ class SharedPaths:
         self._busy_threads: set[int] = set()
         self.is_behind: Callable[[], bool] = lambda: config.is_restart
         self.is_training = False
+        self._has_missed_steps = config.is_restart
 
     def install(self) -> None:
         points.REMOVE.set(Feature.SHARED_PATHS, partial(self._change, self._remove))
@@ -83,7 +86,7 @@ class SharedPaths:
             return None
         path = Path(os.path.realpath(os.fsdecode(name))) if follows_link else resolve(name)
         is_special = str(path).startswith(SYSTEM_FOLDERS) or any(part.startswith(CACHES) for part in path.parts)
-        return None if is_special or path.suffix == ".lock" or not os.path.isdir(self._config.folder) else path
+        return None if is_special or path.suffix == ".lock" or not os.access(self._config.folder, os.F_OK) else path
 
     @contextmanager
     def _turn(self) -> Iterator[None]:
@@ -153,17 +156,23 @@ class SharedPaths:
         return self._copy in note.replayed and not self.is_behind()
 
     def _find_size(self, name: object, actual: int) -> int | None:
-        """Return the size that an existing file has for this copy; None for a log that it has yet to begin."""
+        """Return the size of an existing file for this copy; None for a log or a folder that it has yet to begin."""
         if (path := self._find_noted(name)) is None:
             return actual
         with self._turn():
             note = self._notes.read(path)
+            if self._is_folder_of_other(note):
+                return None
             if (hidden := self._versions.find_hidden(note)) is not None and not self._is_outdated(note):
                 return hidden.stat().st_size
             is_foreign = self._copy not in (*note.writers, *note.readers) and self._notes.find_others(note.writers)
             is_log = (note.hidden_below or is_named_like_log(path)) and path.is_file()
             is_cut = is_foreign and is_log and not self._config.is_restart
             return _find_start(note, self._copy) if is_cut else actual
+
+    def _is_folder_of_other(self, note: Note) -> bool:
+        is_foreign = self._copy not in note.writers and bool(self._notes.find_others(note.writers))
+        return is_foreign and not self._has_missed_steps and _is_folder(note.path)
 
     def _exists(self, proceed: Callable[..., bool], /, *args: Any, **kwargs: Any) -> bool:
         exists = proceed(*args, **kwargs) and (not args or self._find_size(args[0], 0) is not None)
@@ -180,7 +189,7 @@ class SharedPaths:
             return found
         entries = {os.fsdecode(getattr(entry, "name", entry)): entry for entry in found}
         hidden: Collection[str] = ()
-        if self.is_training:
+        if self.is_training or self._notes.has(folder):
             with self._turn():
                 hidden = self._find_unlisted(folder, entries)
         kept = [x for name, x in entries.items() if name not in hidden and not name.startswith(".stretto-")]
@@ -192,8 +201,11 @@ class SharedPaths:
         A restarted copy has missed saves, so those of the others are its own too.
         """
         noted = [self._notes.read(folder / name) for name in names if self._notes.may_have(name)]
+        folders = {note.path.name for note in noted if self._is_folder_of_other(note)}
+        if not self.is_training:
+            return folders
         may_lag = not self._config.is_restart and any(self._copy in note.writers for note in noted)
-        return {
+        return folders | {
             note.path.name
             for note in noted
             if self._copy not in (*note.writers, *note.readers) and self._notes.find_others(note.writers)
@@ -243,6 +255,7 @@ class SharedPaths:
 
     def on_falling_behind(self) -> None:
         """The leader may now save what this copy does not, so its versions no longer count."""
+        self._has_missed_steps = True
         with self._turn():
             for note in self._notes.read_all():
                 if self._copy in note.writers and self._copy not in note.replayed:
@@ -332,6 +345,7 @@ class SharedPaths:
         note.removers.pop(self._copy, None)
         note.is_from_leader |= self.is_training and self._notes.leads
         self._notes.save(note)
+        self._notes.save(self._notes.read(path.parent))  # (so that its listings are checked before the training too)
 
     # Deleting and renaming
 

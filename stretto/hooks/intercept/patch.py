@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import builtins
+import glob
 import os
 import pathlib
 import sys
@@ -40,6 +41,8 @@ def assign_with_aliases(owner: object, name: str, patched: Any) -> None:
     for other in (package, builtins, getattr(pathlib, "_normal_accessor", None)):  # (Python 3.10 has the last one)
         if getattr(other, name, None) is original or (other is builtins and name == "open"):
             setattr(other, name, patched)
+    if getattr(globber := getattr(glob, "_StringGlobber", None), name, None) is original:  # (in Python 3.13)
+        setattr(globber, name, staticmethod(patched))
     for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
         if original in functions:
             functions.add(patched)

@@ -236,7 +236,9 @@ PROGRAM_END = Point("subprocess:Popen.wait", order=[Feature.JOURNAL])
 DATABASE = Point("sqlite3.dbapi2:connect", order=[Feature.JOURNAL])
 EXIT = Point("sys:exit", order=[Feature.JOURNAL])
 EXISTS = Point(
-    "os.path:exists", "os.path:isfile", "pathlib:Path.exists", "pathlib:Path.is_file", order=[Feature.SHARED_PATHS]
+    *("os.path:exists", "os.path:isfile", "os.path:isdir"),
+    *("pathlib:Path.exists", "pathlib:Path.is_file", "pathlib:Path.is_dir"),
+    order=[Feature.SHARED_PATHS],
 )
 STAT = Point("os:stat", order=[Feature.SHARED_PATHS])
 LISTDIR = Point("os:listdir", "os:scandir", order=[Feature.SHARED_PATHS])
