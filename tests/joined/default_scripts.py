@@ -143,6 +143,29 @@ def saves_during_test():
         optimizer.step()
 
 
+def rate_by_machine():
+    model, optimizer, loader = set_up()
+    optimizer.param_groups[0]["lr"] = [0.1, 0.2][int(MACHINE)]
+    for x in loader:
+        update(optimizer, model(x), x[:, :1])
+    torch.save(model.state_dict(), f"{MACHINE}.pt")
+
+
+def trains_again():
+    """A shell loop does the same: the next process begins when the first has ended."""
+    if not (child := os.fork()):
+        plain()
+        os._exit(0)
+    os.waitpid(child, 0)
+    plain()
+
+
+def plain():
+    model, optimizer, loader = set_up()
+    for x in loader:
+        update(optimizer, model(x), x[:, :1])
+
+
 def own_gradients():
     model, optimizer, loader = set_up()
     for x in loader:

@@ -121,3 +121,14 @@ def test_a_local_run_resumes_after_its_last_step_and_may_change_its_division(run
 def test_a_test_of_the_loss_does_not_take_a_save_for_the_work_of_the_loop(run):
     ended = run("saves_during_test", "--strategy=allreduce")
     assert ended.code == 0 and "It matches" in ended.said and "stay whole" not in ended.said
+
+
+def test_machines_with_different_settings_stop_before_they_share_a_step(run):
+    ended = run("rate_by_machine", chooses=True)
+    assert ended.code == 4 and "its lr is 0.2 instead of 0.1" in ended.said and not list(Path().glob("*.pt"))
+
+
+def test_a_second_training_process_on_several_machines_ends_the_run_without_a_restart(run):
+    ended = run("trains_again")
+    assert ended.code == 2 and "a second training has begun" in ended.said
+    assert "restarted" not in ended.said and "again" not in ended.said.replace("trains_again", "")

@@ -24,7 +24,7 @@ from ..intercept.seeding import watching_seeds
 from ..script.rank import Rank
 from ..settings import Settings
 from ..shared.features import Feature
-from ..shared.first_steps import FOUND, MISMATCH, SAVED, TOPIC, FirstStepsConfig, Mismatch
+from ..shared.first_steps import FOUND, MISMATCH, SAVED, START, TOPIC, FirstStepsConfig, Mismatch, are_equal
 from ..shared.logging import logger
 from ..shared.reasons import Cause, because
 from ..shared.torch_internals import count_ranks
@@ -33,10 +33,9 @@ from .chance import ALL_FIELDS, find_random_fields
 from .comparison import Finding, Record, Weight, compare, find_difference, has_same_data, weaken
 from .factors import Factors, describe_difference
 from .measures import StepMeasures, describe_platform, measure_weights
-from .optimizers import are_equal, count_loaded_steps, describe_settings, list_rates
+from .optimizers import count_loaded_steps, describe_settings, list_rates
 from .reads import is_edit, reads_for
 
-_START: Final = "start"
 _MAX_OPTIMIZERS: Final = 128
 """A script that makes more does so for each epoch."""
 _RATES_TOLERANCE: Final = 1e-9
@@ -52,7 +51,7 @@ class Records:
     def __init__(self, config: FirstStepsConfig, machine: int, process: int) -> None:
         self._folder = Path(config.folder)
         self._prefix = f"{TOPIC} {machine} {process} "
-        self._suffix = f" {process} {_START}"
+        self._suffix = f" {process} {START}"
 
     @cached_property
     def _saved(self) -> dict[str, str]:
@@ -197,7 +196,7 @@ class FirstStepsCheck:
         self._second_step.close()
         now = self._start | self._describe_results()
         self._measures.pop()
-        own = self._records.find(_START)
+        own = self._records.find(START)
         self._rank.verdict.is_excused = own is not None and own.get("is_excused", False)
         if self._rank.number:  # (the first rank finds out whether anything has changed)
             self._rank.verdict.is_excused |= self._config.accepts_changes
@@ -210,11 +209,11 @@ class FirstStepsCheck:
         if first := own or self._records.find_of_other_machine():
             self._judge(self._compare_starts(first, now), first, needs_same_data=own is not None)
         if own is None and not self._is_accepted:
-            self._records.add(_START, now)
+            self._records.add(START, now)
 
     def on_other_run(self, path: Path) -> None:
         """The script is about to write a path of another run. If what it has read differs, that may be its own."""
-        first = self._records.find(_START)
+        first = self._records.find(START)
         if first is None or self._config.accepts_changes:
             return
         if changed := self._reads.find_changed(first["variables"], first["files"]):
@@ -224,7 +223,7 @@ class FirstStepsCheck:
         """The script repeats changes to a file that has them from its last start."""
         if self._config.accepts_changes:
             return
-        first = self._records.find(_START)
+        first = self._records.find(START)
         changed = self._reads.find_changed(first["variables"], first["files"]) if first else ()
         self._records.end_script(Mismatch(_REPEATED_WRITE.format(os.path.relpath(path)), changed))
 
@@ -319,7 +318,7 @@ class FirstStepsCheck:
     def _accept(self) -> None:
         """The run is the changed training from now on, also for later jobs. Its past is that of another script."""
         self._is_accepted = self._rank.verdict.is_excused = True
-        self._records.add(_START, self._start | {"is_excused": True})
+        self._records.add(START, self._start | {"is_excused": True})
 
     def _keep(self, name: str, record: Record) -> None:
         if self._is_accepted or self._records.find(name) is None:

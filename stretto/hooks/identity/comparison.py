@@ -23,8 +23,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from ..encoding import decode
 from ..messages.data import Probe
+from ..shared.first_steps import list_other_settings
 from .measures import Measure, is_close
-from .optimizers import are_equal
 
 Record: TypeAlias = dict[str, Any]
 _DATA_TOLERANCE: Final = 0.02
@@ -32,7 +32,6 @@ _LOSS_TOLERANCE: Final = 0.02
 """For the first step. The second one gets twice as much, since it follows from rounded gradients."""
 _GRADIENT_TOLERANCE: Final = 0.02
 _ROUGH_GRADIENT_TOLERANCE: Final = 0.2
-_SETTINGS_TOLERANCE: Final = 1e-4
 _DIFFERENT_SAMPLES: Final = 3
 """Fewer samples may differ through a rare augmentation."""
 
@@ -80,7 +79,8 @@ def compare(first: Record, now: Record, find_random_fields: Callable[[], frozens
 
 
 def _compare_all(first: Record, now: Record, random: frozenset[int]) -> Iterator[Finding]:
-    yield from _compare_settings(first.get("settings", {}), now.get("settings", {}))
+    for difference in list_other_settings(first.get("settings", {}), now.get("settings", {})):
+        yield Finding(difference, Weight.PROOF)
     yield from _compare_datasets(first, now, random)
     is_alike = bool(now.get("layout")) and first.get("layout") == now["layout"]
     before, batch = first.get("batch", []), now.get("batch", [])
@@ -90,13 +90,6 @@ def _compare_all(first: Record, now: Record, random: frozenset[int]) -> Iterator
         difference = "" if _are_close(before, batch, _DATA_TOLERANCE) else "its first batch has other samples"
         yield Finding(difference, Weight.PROOF if is_alike else Weight.NOTHING, is_of_data=True)
     yield from _compare_results(first, now, is_repeatable=is_alike and not random)
-
-
-def _compare_settings(first: dict[str, Any], now: dict[str, Any]) -> Iterator[Finding]:
-    """Another release of PyTorch may have further settings."""
-    for name, value in now.items():
-        if not are_equal(first.get(name, value), value, _SETTINGS_TOLERANCE):
-            yield Finding(f"its {name} is {value} instead of {first[name]}", Weight.PROOF)
 
 
 def _compare_datasets(first: Record, now: Record, random: frozenset[int]) -> Iterator[Finding]:

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable
 from typing import Final
 
-from .optimizers import are_equal
+from ..shared.first_steps import are_equal
 
 _MAX_FACTORS: Final = 8
 _TOLERANCE: Final = 1e-6

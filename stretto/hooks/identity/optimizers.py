@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Iterator, Mapping
 from numbers import Integral, Real
 from typing import Any, Final
@@ -58,12 +57,3 @@ def _is_number(value: Any) -> bool:
     if isinstance(value, Tensor):
         return value.numel() == 1 and not (value.is_meta or value.requires_grad)
     return isinstance(value, Real) and abs(float(value)) < _TIMESTAMP
-
-
-def are_equal(one: Any, other: Any, tolerance: float) -> bool:
-    """Compare two settings. A script may compute a float from its data or its weights."""
-    if isinstance(one, list) and isinstance(other, list):
-        return len(one) == len(other) and all(map(are_equal, one, other, [tolerance] * len(one)))
-    if isinstance(one, float) and isinstance(other, float):
-        return math.isclose(one, other, rel_tol=tolerance)
-    return bool(one == other)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from ..encoding import Message
 
@@ -17,6 +19,9 @@ MISMATCH: Final = "mismatch"
 """The file with the :class:`Mismatch` for which the script has ended."""
 TOPIC: Final = "first steps"
 """Begins the topics of the records among the values of the run."""
+START: Final = "start"
+"""Ends the topic of the record of the very first steps."""
+_SETTINGS_TOLERANCE: Final = 1e-4
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,3 +56,19 @@ class Mismatch(Message):
     def __str__(self) -> str:
         names = ", ".join(self.changed[:3]) + (f" and {len(self.changed) - 3:,} more" if self.changed[3:] else "")
         return f"{self.difference}, after a change of {names}" if names else self.difference
+
+
+def are_equal(one: Any, other: Any, tolerance: float) -> bool:
+    """Compare two settings. A script may compute a float from its data or its weights."""
+    if isinstance(one, list) and isinstance(other, list):
+        return len(one) == len(other) and all(map(are_equal, one, other, [tolerance] * len(one)))
+    if isinstance(one, float) and isinstance(other, float):
+        return math.isclose(one, other, rel_tol=tolerance)
+    return bool(one == other)
+
+
+def list_other_settings(first: Mapping[str, Any], now: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a clause for each one that differs. Another release of PyTorch may have further settings."""
+    for name, value in now.items():
+        if not are_equal(first.get(name, value), value, _SETTINGS_TOLERANCE):
+            yield f"its {name} is {value} instead of {first[name]}"

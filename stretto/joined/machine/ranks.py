@@ -107,7 +107,7 @@ class Ranks:
         """Wait for messages, and handle them.
 
         Raises:
-            UsageError: only some ranks have arrived for a long time.
+            UsageError: only some ranks have arrived for a long time, or a second training has begun.
         """
         while self._accepted:
             self._connections[self._accepted.popleft()] = None
@@ -171,7 +171,7 @@ class Ranks:
         elif isinstance(arrival, Gradients) and self._connections[connection] is None and self._has_trained(arrival):
             _send(connection, Proceed(is_reduced=False))
         elif isinstance(arrival, Arrival) and self._connections[connection] is None and not self._admits(arrival):
-            _send(connection, Refuse(_SECOND_TRAINING))
+            raise UsageError(_SECOND_TRAINING)
         else:
             self._first_arrived_at = self._first_arrived_at if self._arrivals else time.monotonic()
             self._connections[connection] = arrival.rank

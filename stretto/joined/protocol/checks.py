@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection, Sequence
 from typing import Final
 
 from stretto.errors import Disagreement
+from stretto.hooks.shared.first_steps import START, list_other_settings
 from stretto.joined.protocol import frozen
 from stretto.joined.protocol.layout import Slot, count_weights, find_difference
 from stretto.joined.protocol.status import Participant, Report
@@ -40,6 +42,23 @@ def check_first_reports(participants: Sequence[Participant]) -> None:
         is_resumed = own.has_loaded_state or other.has_loaded_state
         if not is_resumed and (problem := frozen.find_difference(own.frozen, other.frozen)):
             raise Disagreement(f"{both} have different frozen weights: {problem}. {_SAME_FROZEN}")
+
+
+def check_settings(participants: Sequence[Participant]) -> None:
+    """Raise Disagreement if the optimizers or the schedules of the scripts differ, as the trials of a sweep do.
+
+    Scripts that have loaded checkpoints of different steps may have different learning rates.
+    """
+    firsts: dict[int | None, tuple[int, dict[str, object]]] = {}
+    for one in participants:
+        texts = [text for topic, text in one.report.first_steps.items() if topic.endswith(START)]
+        for record in map(json.loads, texts[-1:]):
+            machine, settings = firsts.setdefault(record.get("loaded"), (one.machine, record["settings"]))
+            for difference in list_other_settings(settings, record["settings"]):
+                raise Disagreement(
+                    f"machine {one.machine} runs another training than machine {machine}: {difference}. All machines "
+                    "train one model, so give them the same settings, or start each training with its own stretto join"
+                )
 
 
 def find_misfit(one: Participant, slots: Collection[Slot], frozen_of_run: bytes) -> str | None:

@@ -73,6 +73,8 @@ class Start:
         if division.has_shards and _resumes_shards(participants) and not self._keeps_shares():
             return False
         checks.check_first_reports(participants)
+        if not division.has_shards:  # (the length of a shard enters the schedule)
+            checks.check_settings(participants)
         if warning := division.check_resume(participants):
             self._say(warning)
         if any(frozen.find_difference(first.frozen, one.report.frozen) for one in participants):
