@@ -166,13 +166,22 @@ def plain():
         update(optimizer, model(x), x[:, :1])
 
 
-def own_gradients():
+def batch_by_machine():
     model, optimizer, loader = set_up()
-    for x in loader:
+    for x in DataLoader(loader.dataset, 32 if MACHINE == "1" else BATCH, shuffle=True):
+        update(optimizer, model(x), x[:, :1])
+    torch.save(model.state_dict(), f"{MACHINE}.pt")
+
+
+def own_gradients(fails_on=None):
+    model, optimizer, loader = set_up()
+    for step, x in enumerate(loader):
+        assert (MACHINE, step) != (fails_on, 30)
         gradients = torch.autograd.grad(model(x).square().mean(), list(model.parameters()))
         for parameter, gradient in zip(model.parameters(), gradients, strict=True):
             parameter.grad = gradient
         optimizer.step()
+    torch.save(model.state_dict(), f"{MACHINE}.pt")
 
 
 def sample_gradients():
@@ -181,6 +190,7 @@ def sample_gradients():
     next(model.parameters()).grad_sample = None
     for x in loader:
         update(optimizer, model(x), x[:, :1])
+    torch.save(model.state_dict(), f"{MACHINE}.pt")
 
 
 def without_loader():
@@ -191,15 +201,17 @@ def without_loader():
 
 
 def rollouts():
+    torch.manual_seed(0)
     model = nn.Linear(8, 1)
     optimizer = torch.optim.SGD(model.parameters(), 0.05)
-    environment = torch.Generator().manual_seed(int(MACHINE))
+    environment = torch.Generator().manual_seed(int(MACHINE == "1"))
     for _ in range(2):
         with torch.no_grad():
             states = torch.randn(8 * BATCH, 8, generator=environment)
             states += model(states)
         for x in DataLoader(states, BATCH, True):
             update(optimizer, model(x), x[:, :1])
+    torch.save(model.state_dict(), f"{MACHINE}.pt")
 
 
 if "FORKED" in os.environ and MACHINE != "alone":  # (a fork runs no sitecustomize, and has the handlers of its parent)

@@ -76,9 +76,32 @@ def test_slices_keep_the_weights_of_the_script_alone(run, loop, arguments):
     torch.testing.assert_close(ended.saved(0), ended.saved("alone"))
 
 
-@pytest.mark.parametrize("loop", ["own_gradients", "sample_gradients"])
-def test_a_loop_that_sets_its_own_gradients_divides_its_epochs(run, loop):
+@pytest.mark.parametrize(
+    ("loop", "reason"),
+    [
+        ("own_gradients", "gradients cannot be reached"),
+        ("sample_gradients", "gradients cannot be reached"),
+        ("rollouts", "data of its own"),
+        ("batch_by_machine", "machine 1 has batch size 32"),
+    ],
+)
+def test_a_loop_that_can_share_nothing_gets_its_own_model_from_one_machine(run, loop, reason):
     ended = run(loop, chooses=True)
+    assert ended.code == 0 and reason in ended.said and "It matches" in ended.said and not Path("1.pt").exists()
+    assert forked.ForkedPopen([sys.executable, SCRIPTS, loop, "alone"]).wait() == 0
+    torch.testing.assert_close(ended.saved(0), ended.saved("alone"), atol=0, rtol=0)
+
+
+def test_a_spare_continues_a_loop_that_sets_its_own_gradients(run):
+    ended = run("own_gradients", chooses=True, fails_on="0")
+    assert ended.code == 0 and "machine 1 continues from the last copy" in ended.said and "It matches" in ended.said
+    assert forked.ForkedPopen([sys.executable, SCRIPTS, "own_gradients", "alone"]).wait() == 0
+    torch.testing.assert_close(ended.saved(1), ended.saved("alone"), atol=0, rtol=0)
+
+
+@pytest.mark.parametrize("loop", ["own_gradients", "sample_gradients"])
+def test_with_fastest_a_loop_that_sets_its_own_gradients_divides_its_epochs(run, loop):
+    ended = run(loop, "--fastest")
     assert ended.code == 0 and "after 20 steps on each" in ended.said and ANOTHER_MODEL in ended.said
 
 
@@ -87,8 +110,8 @@ def test_a_loop_without_a_loader_takes_turns_and_does_not_start_again(run):
     assert ended.code == 0 and "start again" not in ended.said and "took turns" in ended.said
 
 
-def test_scripts_that_generate_different_data_divide_their_epochs(run):
-    ended = run("rollouts", chooses=True)
+def test_with_fastest_scripts_that_generate_different_data_divide_their_epochs(run):
+    ended = run("rollouts", "--fastest")
     assert ended.code == 0 and "data of its own" in ended.said and ANOTHER_MODEL in ended.said
 
 

@@ -67,12 +67,12 @@ class AllReduceSchedule:
         """Change to local steps, because ``holder`` uses other gradients than those of the parameters.
 
         Raises:
-            UsageError: the user has asked for the all-reduce, or the run has one machine.
+            UsageError: the user has asked for the all-reduce, or one machine must train alone.
         """
-        if self._training.is_alone and self._training.machines == 1:
+        if self._training.is_alone and self._training.has_begun_alone:
             raise UsageError(
-                f"a run of one machine cannot save the state of {holder}; give stretto join two machines or more, or "
-                "let the script resume its own checkpoints"
+                f"a machine that trains alone cannot save the state of {holder}; give stretto join two machines or "
+                "more with --divide epochs, which trains another model, or let the script resume its own checkpoints"
             )
         if self._is_demanded:
             raise UsageError(

@@ -17,6 +17,7 @@ class ScriptTraining:
         recipe, division: what is known of the script's steps, and how the machines divide them.
         is_run_by_trainer: whether a framework runs the whole loop.
         is_alone: whether the script computes all of each step itself, and stops only for rounds.
+        has_begun_alone: whether it has from its first line on, so that its first steps decide nothing.
         is_undivided: whether no step of the run was divided so far. The script then has its own random numbers.
         draws_batches: whether the loop makes its batches itself, and may take turns. All then draw the same ones.
         configured_micro_batches: those that a plain loop has asked its library to accumulate.
@@ -31,7 +32,7 @@ class ScriptTraining:
         self.division = self.wanted_division
         self._division_of_run: RankDivision | None = None
         self.is_run_by_trainer = False
-        self.is_alone = settings.briefing.is_alone and settings.all_reduces
+        self.is_alone = self.has_begun_alone = settings.briefing.is_alone and settings.all_reduces
         self.is_undivided = self.is_alone and settings.briefing.is_undivided
         self.draws_batches = False
         self.configured_micro_batches = 1

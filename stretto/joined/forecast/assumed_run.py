@@ -132,6 +132,8 @@ class AssumedRun:
 
     def train(self) -> Outcome:
         profile = self._profile
+        if self.division.has_only_turns and profile.options.keeps_training:
+            return Outcome(None, 1, profile.seconds, 0.0, way="alone")
         if not self.division.allows_all_reduce or profile.gradients is None or profile.last.hides_gradients:
             outcome = self._make_local_steps(self._compute_step(is_synchronous=False), 1 / self._shortening)
         else:

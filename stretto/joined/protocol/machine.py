@@ -502,12 +502,7 @@ class Machine:
             if not self.state.datasets:  # The run was resumed.
                 self.state = data_checks.remember_datasets(self.state, participants[:1])
             participants = [one for one in participants if self._fits(one)]
-        elif self._has_missed_retry or not self._start.check(statuses, participants, self.script):
-            # The commands start again, with another division or batch size.
-            self._has_missed_retry = False
-            self._close_script()
-            self._host.discard_first_start()
-            self.state = events.restart_commands(self.state)
+        elif not self._may_begin(statuses, participants):
             return
         elif not division_of(self._weights.config).allows_all_reduce:
             self.state = events.forget_all_reduces(self.state)
@@ -517,6 +512,20 @@ class Machine:
             limit = retries.find_discard_limit(self._weights.config, self.state, participants[0])
             self.state = events.update(self.state, discard_limit=limit)
             self._run_round(statuses, participants)
+
+    def _may_begin(self, statuses: Sequence[Status], participants: Sequence[Participant]) -> bool:
+        """If not, the commands start again: with another division or batch size, or on only one machine."""
+        reason = None if self._has_missed_retry else self._start.rule_out_division(participants)
+        if reason is None and not self._has_missed_retry and self._start.check(statuses, participants, self.script):
+            return True
+        self._has_missed_retry = False
+        self._close_script()
+        self._host.discard_first_start()
+        self.state = events.restart_commands(self.state)
+        if reason is not None:
+            self._notices.on_only_trainer(participants[0].machine, reason)
+            self.state = events.choose_trainer(self.state, participants[0].machine)
+        return False
 
     def _run_round(self, statuses: Sequence[Status], participants: Sequence[Participant]) -> None:
         if self.script is not None:

@@ -14,7 +14,7 @@ from stretto.hooks.settings import Options
 from stretto.hooks.shared.first_steps import Mismatch
 from stretto.hooks.shared.reasons import Reason
 from stretto.joined.protocol import checks, events, frozen, shares
-from stretto.joined.protocol.divisions import division_of, settle_division
+from stretto.joined.protocol.divisions import division_of, find_reason_for_one, for_one_machine, settle_division
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.ports import Group, Host, Script, Weights
 from stretto.joined.protocol.reporting.reasons import explain, since
@@ -58,6 +58,13 @@ class Start:
         for _ in range(_TIMED_GATHERS):
             gather(self._group, 0, int)
         return statistics.median(gather(self._group, (self._host.now() - begun) / _TIMED_GATHERS, float).values())
+
+    def rule_out_division(self, participants: Sequence[Participant]) -> Reason | None:
+        """Return why these scripts can share nothing, so that one machine starts again alone; None if they can."""
+        config = self._weights.config
+        if (reason := find_reason_for_one(config, settle_division(config, participants), participants)) is not None:
+            self._weights.publish(for_one_machine(config))
+        return reason
 
     def check(self, statuses: Sequence[Status], participants: Sequence[Participant], script: Script | None) -> bool:
         """Return whether the training can begin. If not, the commands must start again, with another division.

@@ -169,7 +169,7 @@ class GradientExchange:
     def _is_before_division(self) -> bool:
         """Whether the script makes its first steps alone, which must show whether an all-reduce would serve it."""
         training = self._controller.training
-        return not self._controller.syncs.has_synced and training.is_alone and training.machines > 1
+        return not self._controller.syncs.has_synced and training.is_alone and not training.has_begun_alone
 
     def _note_reached(self, parameters: Sequence[Tensor]) -> None:
         self._reduced = (self._reduced or set()) | {id(p) for p in parameters if p.grad is not None}

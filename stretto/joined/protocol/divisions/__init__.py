@@ -5,8 +5,9 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from stretto.hooks.settings import Options
-from stretto.hooks.shared.recipes import BATCHES, EPOCHS, SLICES
+from stretto.hooks.shared.recipes import BATCHES, EPOCHS, SLICES, TURNS
 from stretto.hooks.shared.shortcuts import DEFERRING, LOSS_TEST, SLICING, TRACKING
+from stretto.joined.protocol.divisions.choosing import find_reason_for_one as find_reason_for_one
 from stretto.joined.protocol.divisions.choosing import settle_division as settle_division
 from stretto.joined.protocol.divisions.descriptions import TURNS_CAVEAT as TURNS_CAVEAT
 from stretto.joined.protocol.divisions.divided_epochs import DividedEpochs
@@ -30,6 +31,11 @@ def sync_mode_of(config: RunConfig, state: RunState) -> SyncMode:
     return division_of(config).sync_mode(state)
 
 
+def for_one_machine(config: RunConfig) -> RunConfig:
+    """Return that of a run whose spares are never called, unless it resumes with an option for turns."""
+    return replace(config, division=TURNS)
+
+
 def find_first_shortcuts(config: RunConfig) -> frozenset[str]:
     """Return the shortcuts of the first shared steps of a plain loop, unless they are disabled."""
     by_division = {SLICES: [LOSS_TEST, SLICING], BATCHES: [DEFERRING, TRACKING]}
@@ -38,6 +44,9 @@ def find_first_shortcuts(config: RunConfig) -> frozenset[str]:
 
 def predict_division(options: Options, machines: int, first: Participant) -> Division:
     """Return the division of a run on this many machines, given the first report of a run on no more than that."""
-    fixed = EPOCHS if first.report.data.division == EPOCHS else ""  # (more machines would divide the epochs too)
-    config = RunConfig(options=options, machines=machines, division=fixed)
+    config = RunConfig(options=options, machines=machines)
+    if config.keeps_training and find_reason_for_one(config, settle_division(config, [first]), [first]):
+        return division_of(for_one_machine(config))
+    if first.report.data.division == EPOCHS:  # (more machines would divide the epochs too)
+        config = replace(config, division=EPOCHS)
     return division_of(replace(config, division=settle_division(config, [first]).division))

@@ -8,7 +8,7 @@ from typing import Final
 
 from stretto.errors import Disagreement, UsageError
 from stretto.hooks.shared.division_choice import Choice, choose
-from stretto.hooks.shared.reasons import Cause, because
+from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.hooks.shared.recipes import EPOCHS, TURNS
 from stretto.joined.protocol import data_checks
 from stretto.joined.protocol.policy.candidates import needs_its_steps
@@ -28,6 +28,8 @@ def settle_division(config: RunConfig, participants: Sequence[Participant]) -> C
     first = participants[0]
     choices = [choose(wanted, one.report.data.recipe, config.machines) for one in participants]
     choice = min(choices, key=lambda choice: (choice.division != EPOCHS, choice.division != TURNS))
+    if wanted == "auto" and not first.report.data.recipe.checkpoint and any(map(_resumes_divided_epochs, participants)):
+        return Choice(EPOCHS, because(Cause.DIVIDED_LAST_RUN))
     if choice.division == EPOCHS:
         return choice
     recipe = first.report.data.recipe
@@ -41,8 +43,6 @@ def settle_division(config: RunConfig, participants: Sequence[Participant]) -> C
             f"machine {first.machine} has {recipe.shape}, and machine {other.machine} has {shape}, so they cannot "
             "share their steps; make them equal, or use --divide epochs"
         )
-    if wanted == "auto" and not recipe.checkpoint and any(map(_resumes_divided_epochs, participants)):
-        return Choice(EPOCHS, because(Cause.DIVIDED_LAST_RUN))
     if config.machines == 1:
         return Choice(choice.division)
     if wanted == "auto" and (cause := _find_obstacle(participants, config.machines)):
@@ -56,6 +56,21 @@ def settle_division(config: RunConfig, participants: Sequence[Participant]) -> C
             "a DataLoader that draws several samples by index for each batch. Use --divide epochs, with local steps"
         )
     return choice
+
+
+def find_reason_for_one(config: RunConfig, choice: Choice, participants: Sequence[Participant]) -> Reason | None:
+    """Return why one machine must train from the first step on; None if the run may follow its ``choice``.
+
+    Divided epochs and local steps train another model, so a run without options takes neither, unless its scripts
+    resume them.
+    """
+    if not config.keeps_training or config.machines == 1 or config.division not in ("", TURNS):
+        return None
+    if choice.reason is not None and choice.reason.cause in (Cause.DIVIDED_CHECKPOINT, Cause.DIVIDED_LAST_RUN):
+        return None
+    if any(one.report.hides_gradients for one in participants):
+        return because(Cause.HIDDEN_GRADIENTS)
+    return choice.reason if choice.division == EPOCHS else None
 
 
 def _find_obstacle(participants: Sequence[Participant], machines: int) -> Cause | None:

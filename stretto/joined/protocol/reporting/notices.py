@@ -22,7 +22,7 @@ from stretto.joined.protocol.plan import Plan
 from stretto.joined.protocol.reporting import choices
 from stretto.joined.protocol.reporting.advice import advise_shares
 from stretto.joined.protocol.reporting.first_lines import describe_start, find_first_deviation
-from stretto.joined.protocol.reporting.reasons import explain
+from stretto.joined.protocol.reporting.reasons import explain, since
 from stretto.joined.protocol.reporting.sync_modes import describe_sync_mode
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig, RunState
 from stretto.joined.protocol.status import Participant, Status
@@ -53,6 +53,7 @@ class Notices:
         self._start: tuple[Sequence[Participant], int] | None = None
         """The first reports and the number of weights, until the machines are known to share their steps."""
         self._use = MachineUse()
+        self._has_named_trainer = False
         self._has_named_turns = False
         self._has_named_quantization = False
         self._present: dict[int, Status] | None = None
@@ -124,6 +125,13 @@ class Notices:
                 f"machine {self._name(min(callers))} is out of memory with the batch size {decision.batch_size}, so "
                 "all scripts begin their training again"
             )
+
+    def on_only_trainer(self, machine: int, reason: Reason) -> None:
+        self._has_named_trainer = True
+        self._say(
+            f"machine {self._name(machine)} starts its script again, and trains alone{since(reason)}. The others are "
+            "spares; --divide epochs uses all machines, but trains another model"
+        )
 
     def on_different_weights(self, source: int) -> None:
         self._say(f"the scripts begin with different weights; all get those of machine {self._name(source)}")
@@ -253,7 +261,8 @@ class Notices:
         use = plan.state.use
         may_name_turns = before.round > 0 or SLICING in config.disabled_shortcuts  # (else the first lines do)
         keeps_spares = use.decision.seconds and not (self._use.decision.seconds or use.calls_spares)  # (as on a resume)
-        if use.trainer is not None and (before.use.trainer is None or (keeps_spares and before.use.has_trained)):
+        keeps_spares = keeps_spares and before.use.has_trained and not self._has_named_trainer
+        if use.trainer is not None and (before.use.trainer is None or keeps_spares):
             data = plan.participants[0].report.data
             machines = len(self._present or ())
             obstacle = None if use.decision.otherwise else _find_obstacle(data, config)
