@@ -173,9 +173,10 @@ class _Values:
 
     def find_vector(self, values: Values) -> Tensor:
         """Return a view of these values if they are such a vector already, and else the chunk's own."""
-        x = values[0]
-        is_alike = self._may_use_given and type(x) is Tensor and x.is_cpu and x.dtype == self.flat.dtype
-        return x.view(-1) if x is not None and is_alike and x.is_contiguous() else self.flat
+        if not self._may_use_given or (x := values[0]) is None:
+            return self.flat
+        is_alike = type(x) is Tensor and x.is_cpu and x.dtype == self.flat.dtype and x.is_contiguous()
+        return x.view(-1) if is_alike else self.flat
 
     def gather(self, values: Values) -> Tensor:
         """Return a vector with these values."""

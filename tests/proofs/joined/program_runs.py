@@ -228,7 +228,8 @@ def run_joined(program, folder, alone, options="", weights=None):
     machines = [Machine(program, folder / str(number)) for number in range(2)]
     command = joining(f"--local 2 {options}", f"env -C ../{{machine}} {program.train}")
     code, output = machines[0].run(command, "train.log")
-    wasted = max(machine.forget_earlier_starts() for machine in machines) if "scripts start again" in output else 0
+    has_started_again = re.search("scripts start again|Its script starts again", output)
+    wasted = max(machine.forget_earlier_starts() for machine in machines) if has_started_again else 0
     if trainer := re.search(r"machine (\d) trains alone", output):
         machines = [machines[int(trainer[1])]]
     joined = tally(machines) | {"machines": len(machines), "claims a match": "It matches" in output}

@@ -129,7 +129,7 @@ class Notices:
     def on_only_trainer(self, machine: int, reason: Reason) -> None:
         self._has_named_trainer = True
         self._say(
-            f"machine {self._name(machine)} starts its script again, and trains alone{since(reason)}. The others are "
+            f"machine {self._name(machine)} trains alone{since(reason)}. Its script starts again, and the others are "
             "spares; --divide epochs uses all machines, but trains another model"
         )
 
