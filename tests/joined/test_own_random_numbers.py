@@ -76,6 +76,15 @@ COUNTS = "def noise(data):\n    data.calls += 1\n    return data.calls / 100"
 MAKES_GENERATOR = """def noise(data):
     data.generator = getattr(data, "generator", None) or random.Random(3)
     return data.generator.random()"""
+MOSAIC = """def noise(data):
+    data.recent = [*getattr(data, "recent", [])[-7:], random.random()]
+    return sum(data.recent) / 100"""
+
+
+def test_a_dataset_that_remembers_its_latest_samples_forgets_those_of_the_probe(jobs):
+    training = jobs(source=LOADER.format(MOSAIC) + LOOP)
+    training.finish(Stop(0.6))
+    assert not training.list_differences()
 
 
 @pytest.mark.sampled(1)

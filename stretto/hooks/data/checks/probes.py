@@ -65,7 +65,8 @@ def probe(loader: DataLoader[Any], streams: RandomStreams, *, is_alone: bool = F
     containers = [] if loader.num_workers else list(_containers(loader.dataset))
     states = [x.bit_generator.state for x in ENTROPY.generators] if is_alone else []
     traces = Traces(loader.dataset if streams.keeps_generators and not loader.num_workers else None)
-    with CommonState(streams, 0), _refilling(containers), _keeping_generators(containers), traces.removed():
+    saved = [(container, container.copy()) for container in containers]
+    with CommonState(streams, 0), _refilling(saved), _keeping_generators(containers), traces.removed():
         reader = iter(_reader(loader, indices, states))
         read = list(islice(reader, len(indices) + 1))
         traces.note_counters()
@@ -79,6 +80,8 @@ def probe(loader: DataLoader[Any], streams: RandomStreams, *, is_alone: bool = F
         for index, one in zip(indices, first, strict=True)
     }
     repeats = not varying and [one.texts for one in first] == [one.texts for one in second]
+    if not repeats and streams.keeps_generators:  # (as with a mosaic of the latest images)
+        _restore(saved)
     counts = first[-1].counters != second[-1].counters  # (until then, it may have filled a cache)
     differ = any(one != other for one, other in pairwise(samples.values()))
     return Probed(samples, repeats and not counts and differ, counts or not repeats)
@@ -125,16 +128,19 @@ def _containers(dataset: object) -> Iterator[Any]:
 
 
 @contextmanager
-def _refilling(containers: list[Any]) -> Iterator[None]:
+def _refilling(saved: list[tuple[Any, Any]]) -> Iterator[None]:
     """Restore all these containers if one of them shrinks, as that of a dataset does that pops its samples."""
-    saved = [(container, container.copy()) for container in containers]
     try:
         yield
     finally:
         if any(len(container) < len(before) for container, before in saved):
-            for container, before in saved:
-                container.clear()
-                (container.extend if isinstance(container, list | deque) else container.update)(before)
+            _restore(saved)
+
+
+def _restore(saved: list[tuple[Any, Any]]) -> None:
+    for container, before in saved:
+        container.clear()
+        (container.extend if isinstance(container, list | deque) else container.update)(before)
 
 
 def _reader(loader: DataLoader[Any], indices: list[int], states: list[Any]) -> DataLoader[Any]:

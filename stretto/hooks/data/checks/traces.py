@@ -15,8 +15,8 @@ from ..own_generators import find_generators, list_parts, read_attributes
 class Traces:
     """The generators and the counters of a dataset and of its transforms.
 
-    Other attributes stay as the probe leaves them, and so do the numbers of libraries. They may belong to a cache or a
-    lock, which must remain consistent.
+    It leaves other attributes alone, and the numbers of libraries. They may belong to a cache or a lock, which must
+    remain consistent.
     """
 
     def __init__(self, dataset: object) -> None:
