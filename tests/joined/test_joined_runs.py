@@ -181,6 +181,13 @@ def test_weights_that_the_script_swaps_in_for_an_evaluation_reach_nobody(join):
     assert "lacks" not in ended.said
 
 
+@pytest.mark.parametrize("machines", [1, 2])
+def test_one_machine_refuses_weights_that_are_swapped_into_the_optimizer(join, machines):
+    ended = join("swapped_masters", machines=machines, chooses=True)
+    assert ended.code and "as in DeepSpeed" in ended.said and "--divide epochs" in ended.said
+    assert not list(Path().glob("?.pt"))
+
+
 def test_master_weights_that_are_swapped_into_the_optimizer_reach_the_model(join):
     ended = join("swapped_masters", "--steps=24")
     assert ended.code == 0 and ended.has_one_model()

@@ -322,6 +322,7 @@ class Rank:
                 points.BEFORE_CLOSURE.fire()
         if self._model is None:
             return None
+        self._refuse_swapped_tensors(parameters)
         check_not_captured("optimizer.step()")
         self._model.edits.compare()
         name = str(parameters)
@@ -339,6 +340,13 @@ class Rank:
         elif is_outermost and (paired := self._pairs.before_step(optimizer, args, kwargs)):
             return self._randomness.before_step(optimizer, *paired) or paired
         return self._randomness.before_step(optimizer, args, kwargs)
+
+    def _refuse_swapped_tensors(self, parameters: ParameterSet) -> None:
+        """A sync point then lies between two updates of one step, where a script that trains alone cannot go on."""
+        controller = self._controller
+        is_first_set = controller.training.has_begun_alone and not (controller.syncs.has_synced or parameters.number)
+        if is_first_set and ParameterSet(parameters.optimizer, 1) in self._parameter_sets.values():
+            controller.all_reduce.give_up("an optimizer that steps once for each group of weights, as in DeepSpeed")
 
     def _count_batches(self) -> float:
         """Return for how many of the script's steps this update stands."""

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from stretto.hooks.messages.data import DataState
 from stretto.hooks.shared.reasons import Reason
-from stretto.joined.protocol.divisions import TURNS_CAVEAT
+from stretto.joined.protocol.divisions import TURNS_CAVEAT, can_share_steps
 from stretto.joined.protocol.policy.candidates import may_divide_epochs
 from stretto.joined.protocol.policy.costs import find_efficiency
 from stretto.joined.protocol.policy.values import DivisionDecision
@@ -69,7 +69,8 @@ def advise_sharing(data: DataState, config: RunConfig, decision: DivisionDecisio
         if data.turn_harm:
             return f"The machines take no turns, since {data.turn_harm}"
         return "The machines take turns only if that pays and the gradients are noisy enough"
-    if 0 < decision.otherwise < decision.seconds or (data.has_batch_norm and not data.pass_seconds):
+    has_untimed_slices = data.has_batch_norm and not data.pass_seconds and can_share_steps(config, data)
+    if 0 < decision.otherwise < decision.seconds or has_untimed_slices:
         return "--divide steps uses all machines"
     advice = "Sharing would need more samples in a step, or a faster network"
     if may_divide_epochs(data, config.machines):
