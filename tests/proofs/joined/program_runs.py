@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 
 import numpy
 from program_installs import HERE, ROOT, copy_source, install
-from program_recipes import find_shortfalls, shares_steps
+from program_recipes import find_shortfalls, has_recipe, shares_steps
 from programs import Source
 from support.network_namespaces import only_loopback
 
@@ -252,7 +252,8 @@ def list_differences(alone, joined, *counts):
 def find_faults_of_one_machine(program, machines, alone, joined):
     """It may have shared its first steps, if the run claims no match."""
     machines[0].load()
-    counts = ["steps", "evaluated", "rates", "checkpoints", *["trained"] * joined["claims a match"]]
+    counts = ["evaluated", "checkpoints", *["trained"] * joined["claims a match"]]
+    counts += ["steps", "rates"] * has_recipe(alone)
     return list_differences(alone, joined, *counts)
 
 
@@ -321,7 +322,7 @@ def find_faults(program, machines, alone, joined):
 def try_joined(program, folder, alone, weights):
     """Return the results by options. If one machine trains, a larger model may get both, so ask for those too."""
     results = {"": run_joined(program, folder / "plain", alone, "", weights)}
-    if results[""]["machines"] == 1:
+    if results[""]["machines"] == 1 and results[""]["verdict"] != "refused":
         options = SHARE if program.shares_steps else TURNS
         results[options] = run_joined(program, folder / "both", alone, options, weights)
     return results

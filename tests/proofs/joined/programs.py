@@ -87,7 +87,7 @@ def diffusers_example(file):
 def deepspeed(stage):
     load = showing("deepspeed.utils.zero_to_fp32 as zero", "zero.get_fp32_state_dict_from_zero_checkpoint('out')")
     train = f"deepspeed --num_accelerators 2 with_deepspeed.py {stage}"
-    return Program(f"DeepSpeed ZeRO-{stage}, two ranks", "deepspeed", train, load)
+    return Program(f"DeepSpeed ZeRO-{stage}, two ranks", "deepspeed", train, load, refusal="as in DeepSpeed")
 
 
 def example(files):
