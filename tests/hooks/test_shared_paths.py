@@ -248,6 +248,17 @@ def test_a_folder_of_another_copy_exists_once_this_one_has_made_it_or_has_missed
     assert run(1, f"paths.on_falling_behind(); x = 'c'; assert all({looks})") == "."
 
 
+def test_a_copy_has_the_folders_above_one_that_it_makes(run):
+    assert run(0, "Path('runs/exp/weights').mkdir(parents=True); os.mkdir('runs/exp2')") == "."
+    assert run(1, "Path('runs/exp/weights').mkdir(parents=True); assert os.listdir('runs') == ['exp']") == "."
+
+
+@pytest.mark.parametrize("use", ["assert os.path.exists('data/done')", "open('flag').close()", "os.listdir('data')"])
+def test_a_copy_that_uses_what_another_has_prepared_sees_its_folders(run, use):
+    assert run(0, "os.makedirs('data/cats'); os.system('touch data/done'); save('flag')") == "."
+    assert run(1, f"{use}; assert os.path.isdir('data') and sorted(os.listdir('data')) == ['cats', 'done']") == "."
+
+
 def test_a_copy_lists_the_data_that_it_has_left_to_another_one(run):
     assert run(1, "paths.is_training = True; os.mkdir('data'); save('data/a')") == "."
     assert run(0, "paths.is_training = True; assert os.listdir('data') == ['a']") == "."

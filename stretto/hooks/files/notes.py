@@ -164,6 +164,14 @@ class Notes:
     def take_lead(self) -> None:
         self._write(self.folder / "leader", self.copy)
 
+    def note_reliance(self) -> None:
+        (self.folder / f"relies-{self.copy}").touch()
+
+    @property
+    def relies_on_others(self) -> bool:
+        """Whether this copy has missed steps, or has used the files of another one."""
+        return self._config.is_restart or os.access(f"{self.folder}/relies-{self.copy}", os.F_OK)
+
     def note_collision(self) -> None:
         (self.folder / f"collided-{self.copy}").touch()
 

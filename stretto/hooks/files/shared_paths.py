@@ -8,7 +8,8 @@
 5. A folder lists the checkpoints that this copy has saved and kept, however far the others are. So a script that
    prunes its checkpoints counts only its own.
 6. A folder that another copy has made exists only once this one makes it too. So a sweep that skips the settings with
-   a folder, or a script that numbers its folders, decides as it does alone. A copy that has missed steps sees all.
+   a folder, or a script that numbers its folders, decides as it does alone. A copy sees all once it has missed steps,
+   or has used another's work, such as the data that one has prepared.
 
 A script writes its header only into a new or empty log, so it must not find the lines of a copy that was quicker. But
 a script that has *read* those lines, as of a cache that it extends, must keep them.
@@ -58,7 +59,6 @@ class SharedPaths:
         self._busy_threads: set[int] = set()
         self.is_behind: Callable[[], bool] = lambda: config.is_restart
         self.is_training = False
-        self._has_missed_steps = config.is_restart
 
     def install(self) -> None:
         points.REMOVE.set(Feature.SHARED_PATHS, partial(self._change, self._remove))
@@ -148,6 +148,8 @@ class SharedPaths:
         note = self._notes.read(path)
         if self._copy not in (*note.writers, *note.readers) and path.is_file():
             note.readers[self._copy] = path.stat().st_size
+            if self._is_of_other(note):
+                self._notes.note_reliance()
             self._notes.save(note)
         hidden = self._versions.find_hidden(note)
         return None if hidden is None or self._is_outdated(note) else str(hidden)
@@ -170,12 +172,26 @@ class SharedPaths:
             is_cut = is_foreign and is_log and not self._config.is_restart
             return _find_start(note, self._copy) if is_cut else actual
 
+    def _is_of_other(self, note: Note) -> bool:
+        return self._copy not in note.writers and bool(self._notes.find_others(note.writers))
+
     def _is_folder_of_other(self, note: Note) -> bool:
-        is_foreign = self._copy not in note.writers and bool(self._notes.find_others(note.writers))
-        return is_foreign and not self._has_missed_steps and _is_folder(note.path)
+        return self._is_of_other(note) and not self._notes.relies_on_others and _is_folder(note.path)
+
+    def _note_use(self, name: object) -> None:
+        """Call it when the script has found a path. It or a folder above it may be the work of another copy."""
+        if self._notes.relies_on_others or not isinstance(name, (str, bytes, os.PathLike)):
+            return
+        named = Path(os.fsdecode(name))
+        for path in filter(None, map(self._find_noted, (named, *named.parents[:-1]))):
+            with self._turn():
+                if self._is_of_other(self._notes.read(path)):
+                    self._notes.note_reliance()
 
     def _exists(self, proceed: Callable[..., bool], /, *args: Any, **kwargs: Any) -> bool:
         exists = proceed(*args, **kwargs) and (not args or self._find_size(args[0], 0) is not None)
+        if exists and args:
+            self._note_use(args[0])
         if exists and args and self.is_training and (path := self._find_noted(args[0])) is not None:
             with self._turn():
                 if (note := self._notes.read(path)).is_new and self._copy not in (*note.writers, *note.finders):
@@ -187,6 +203,7 @@ class SharedPaths:
         found = proceed(path)
         if (folder := self._find_result(path or ".", follows_link=True)) is None:
             return found
+        self._note_use(folder)
         entries = {os.fsdecode(getattr(entry, "name", entry)): entry for entry in found}
         hidden: Collection[str] = ()
         if self.is_training or self._notes.has(folder):
@@ -255,7 +272,7 @@ class SharedPaths:
 
     def on_falling_behind(self) -> None:
         """The leader may now save what this copy does not, so its versions no longer count."""
-        self._has_missed_steps = True
+        self._notes.note_reliance()
         with self._turn():
             for note in self._notes.read_all():
                 if self._copy in note.writers and self._copy not in note.replayed:
@@ -346,6 +363,9 @@ class SharedPaths:
         note.is_from_leader |= self.is_training and self._notes.leads
         self._notes.save(note)
         self._notes.save(self._notes.read(path.parent))  # (so that its listings are checked before the training too)
+        for above in filter(self._is_of_other, map(self._notes.read, path.parents)):  # (pathlib tries the last first)
+            above.writers.append(self._copy)
+            self._notes.save(above)
 
     # Deleting and renaming
 
