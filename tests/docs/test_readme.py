@@ -94,11 +94,12 @@ def test_the_times_to_the_same_loss_and_their_picture_are_the_measured_ones() ->
 
 def test_the_counts_of_public_programs_are_those_of_their_page() -> None:
     page = (README.parent / "docs/details/joined-programs.md").read_text(encoding="utf-8")
-    kinds = "steps", "one machine", "epochs|nothing", "refused"
+    kinds = "steps", "one machine", "refused"
     counts = [len(re.findall(rf"` \S+ \| ({kind})\b", page)) for kind in kinds]
     on_request = len(re.findall(r"one machine \| [^|]* \| steps", page))
     (line,) = re.findall(r".*public programs.*", README.read_text(encoding="utf-8"))
-    assert list(map(int, re.findall(r"\d+", line))) == [sum(counts), *counts, on_request] and "**fails**" not in page
+    assert list(map(int, re.findall(r"\d+", line))) == [sum(counts), *counts, on_request]
+    assert "**fails**" not in page and not re.search(r"` \S+ \| (epochs|nothing)\b", page)
 
 
 def test_the_translation_has_the_same_code_links_and_numbers() -> None:
