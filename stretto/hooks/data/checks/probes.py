@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, is_dataclass
+from functools import partial
 from itertools import islice, pairwise
 from typing import Any, Final, NamedTuple
 
@@ -64,13 +65,9 @@ def probe(loader: DataLoader[Any], streams: RandomStreams, *, is_alone: bool = F
     indices = sorted({size * (2 * at + 1) // (2 * _SAMPLES) for at in range(_SAMPLES)})
     containers = [] if loader.num_workers else list(_containers(loader.dataset))
     states = [x.bit_generator.state for x in ENTROPY.generators] if is_alone else []
-    traces = Traces(loader.dataset if streams.keeps_generators and not loader.num_workers else None)
-    saved = [(container, container.copy()) for container in containers]
-    with CommonState(streams, 0), _refilling(saved), _keeping_generators(containers), traces.removed():
-        reader = iter(_reader(loader, indices, states))
-        read = list(islice(reader, len(indices) + 1))
-        traces.note_counters()
-        read += reader
+    read_all = partial(_read_twice, loader, indices, streams, states, containers)
+    before = _copy_all(containers)
+    read = read_all()
     first = read[1 : len(indices) + 1]
     second = read[len(indices) + 2 :]
     pairs = [(one.fields, other.fields) for one, other in zip(first, second, strict=True)]
@@ -80,11 +77,25 @@ def probe(loader: DataLoader[Any], streams: RandomStreams, *, is_alone: bool = F
         for index, one in zip(indices, first, strict=True)
     }
     repeats = not varying and [one.texts for one in first] == [one.texts for one in second]
-    if not repeats and streams.keeps_generators:  # (as with a mosaic of the latest images)
-        _restore(saved)
+    if not repeats and streams.keeps_generators and containers:
+        # The dataset may remember its latest samples, as for a mosaic. A further reading shows if that can be undone.
+        after = _copy_all(containers)
+        _restore(before)
+        _restore(before if [x[:2] for x in read_all()] == [x[:2] for x in read] else after)
     counts = first[-1].counters != second[-1].counters  # (until then, it may have filled a cache)
     differ = any(one != other for one, other in pairwise(samples.values()))
     return Probed(samples, repeats and not counts and differ, counts or not repeats)
+
+
+def _read_twice(
+    loader: DataLoader[Any], indices: list[int], streams: RandomStreams, states: list[Any], containers: list[Any]
+) -> list[_Reading]:
+    traces = Traces(loader.dataset if streams.keeps_generators and not loader.num_workers else None)
+    with CommonState(streams, 0), _refilling(containers), _keeping_generators(containers), traces.removed():
+        reader = iter(_reader(loader, indices, states))
+        read = list(islice(reader, len(indices) + 1))
+        traces.note_counters()
+        return [*read, *reader]
 
 
 def _keeping_generators(containers: list[Any]) -> AbstractContextManager[None]:
@@ -128,13 +139,18 @@ def _containers(dataset: object) -> Iterator[Any]:
 
 
 @contextmanager
-def _refilling(saved: list[tuple[Any, Any]]) -> Iterator[None]:
+def _refilling(containers: list[Any]) -> Iterator[None]:
     """Restore all these containers if one of them shrinks, as that of a dataset does that pops its samples."""
+    saved = _copy_all(containers)
     try:
         yield
     finally:
         if any(len(container) < len(before) for container, before in saved):
             _restore(saved)
+
+
+def _copy_all(containers: list[Any]) -> list[tuple[Any, Any]]:
+    return [(container, container.copy()) for container in containers]
 
 
 def _restore(saved: list[tuple[Any, Any]]) -> None:
