@@ -1,6 +1,7 @@
 """Plain loops that know nothing of Stretto: ``python default_scripts.py LOOP MACHINE NAME=VALUE...``."""
 
 import ast
+import multiprocessing
 import os
 import signal
 import sys
@@ -151,18 +152,21 @@ def rate_by_machine():
     torch.save(model.state_dict(), f"{MACHINE}.pt")
 
 
-def trains_again():
-    """A shell loop does the same: the next process begins when the first has ended."""
-    if not (child := os.fork()):
+def trains_again(retries=False):
+    """A shell does the same: the next process begins when the first has ended, or with ``retries`` has crashed."""
+    crashes = retries and MACHINE == "1" and not Path("crashed").exists()
+    (child := multiprocessing.get_context("fork").Process(target=plain, args=(crashes,))).start()
+    child.join()
+    if child.exitcode or not retries:
         plain()
-        os._exit(0)
-    os.waitpid(child, 0)
-    plain()
 
 
-def plain():
+def plain(crashes=False):
     model, optimizer, loader = set_up()
-    for x in loader:
+    for step, x in enumerate(loader):
+        if crashes and step == 10:
+            Path("crashed").touch()
+            os._exit(1)
         update(optimizer, model(x), x[:, :1])
 
 
@@ -173,8 +177,19 @@ def batch_by_machine():
     torch.save(model.state_dict(), f"{MACHINE}.pt")
 
 
-def own_gradients(fails_on=None):
+def scaler_by_machine():
     model, optimizer, loader = set_up()
+    scaler = torch.amp.GradScaler("cpu", enabled=MACHINE == "0")
+    for x in loader:
+        optimizer.zero_grad()
+        scaler.scale(model(x).square().mean()).backward()
+        scaler.step(optimizer)
+        scaler.update()
+
+
+def own_gradients(fails_on=None, rates=(0.05, 0.05)):
+    model, optimizer, loader = set_up()
+    optimizer.param_groups[0]["lr"] = rates[MACHINE == "1"]
     for step, x in enumerate(loader):
         assert (MACHINE, step) != (fails_on, 30)
         gradients = torch.autograd.grad(model(x).square().mean(), list(model.parameters()))
@@ -200,12 +215,13 @@ def without_loader():
         update(optimizer, model(x), x[:, :1])
 
 
-def rollouts():
+def rollouts(fails_on=None):
     torch.manual_seed(0)
     model = nn.Linear(8, 1)
     optimizer = torch.optim.SGD(model.parameters(), 0.05)
     environment = torch.Generator().manual_seed(int(MACHINE == "1"))
-    for _ in range(2):
+    for epoch in range(3):
+        assert (MACHINE, epoch) != (fails_on, 2)
         with torch.no_grad():
             states = torch.randn(8 * BATCH, 8, generator=environment)
             states += model(states)

@@ -155,3 +155,23 @@ def test_a_second_training_process_on_several_machines_ends_the_run_without_a_re
     ended = run("trains_again")
     assert ended.code == 2 and "a second training has begun" in ended.said
     assert "restarted" not in ended.said and "again" not in ended.said.replace("trains_again", "")
+
+
+def test_a_command_that_retries_its_crash_on_one_machine_does_not_stop_the_others(run):
+    ended = run("trains_again", retries=True)
+    assert ended.code == 0 and "the run has finished after 40 steps" in ended.said
+
+
+def test_a_sweep_stops_also_if_only_one_machine_could_train_it(run):
+    ended = run("own_gradients", chooses=True, rates=(0.1, 0.2))
+    assert ended.code == 4 and "its lr is 0.2 instead of 0.1" in ended.said
+
+
+def test_a_spare_that_continues_on_data_of_its_own_claims_no_match(run):
+    ended = run("rollouts", chooses=True, fails_on="0")
+    assert ended.code == 0 and "machine 1 continues from the last copy" in ended.said and "It matches" not in ended.said
+
+
+def test_machines_of_which_only_one_has_a_scaler_leave_the_training_to_one(run):
+    ended = run("scaler_by_machine", chooses=True)
+    assert ended.code == 0 and "trains alone" in ended.said and "It matches" in ended.said

@@ -130,7 +130,7 @@ class SharedMemory:
     def reset_flags(self) -> None:
         """Call it before each start of the command."""
         signals = (IS_COPY_WANTED, IS_SAVE_WANTED, IS_LAST_SAVE, SYNC_STEP, IS_ENDING, ENDS_BY_DEFAULT)
-        for index in (IS_UNFINISHED, HAS_FALSE_PAST, APPLIED_SUMS, SUM_SECONDS, *signals):
+        for index in (IS_UNFINISHED, HAS_FALSE_PAST, APPLIED_SUMS, SUM_SECONDS, *signals, *CHECKSUMS):
             self._header[index] = 0
 
     def set_fetching(self, is_fetching: bool) -> None:

@@ -9,7 +9,7 @@ import struct
 import threading
 import time
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from multiprocessing.connection import Connection, wait
@@ -40,6 +40,7 @@ class Ranks:
 
     Args:
         memory_file: the descriptor of the shared memory, which each rank is given.
+        has_finished: tells whether the process that has trained has ended without an error.
 
     Attributes:
         address: of the Unix socket, in the abstract namespace.
@@ -47,7 +48,8 @@ class Ranks:
         answers: each rank's answer to its latest order.
     """
 
-    def __init__(self, memory_file: int) -> None:
+    def __init__(self, memory_file: int, has_finished: Callable[[], bool] = bool) -> None:
+        self._has_finished = has_finished
         self.address = f"stretto-join-{secrets.token_hex(16)}"
         self.have_ended = False
         self._process = ""
@@ -171,7 +173,9 @@ class Ranks:
         elif isinstance(arrival, Gradients) and self._connections[connection] is None and self._has_trained(arrival):
             _send(connection, Proceed(is_reduced=False))
         elif isinstance(arrival, Arrival) and self._connections[connection] is None and not self._admits(arrival):
-            raise UsageError(_SECOND_TRAINING)
+            if self._has_finished():  # Otherwise the command may retry a crash, and Stretto restarts it instead.
+                raise UsageError(_SECOND_TRAINING)
+            _send(connection, Refuse(_SECOND_TRAINING))
         else:
             self._first_arrived_at = self._first_arrived_at if self._arrivals else time.monotonic()
             self._connections[connection] = arrival.rank

@@ -127,7 +127,7 @@ class RunningScript:
 
     def start(self, first_steps: FirstSteps | None = None) -> None:
         self._first_steps = first_steps
-        self._ranks = Ranks(self._memory.file)
+        self._ranks = Ranks(self._memory.file, lambda: bool(self._memory.checksum_of(0)))
         port = 0 if self._launch.gpus is None else find_free_port()
         self._told: Briefing | None = None
         self._memory.reset_flags()
@@ -140,6 +140,7 @@ class RunningScript:
             settings = replace(settings, is_dry_run=True, begins_apart=False, fractions=(1.0,))
         self._memory.reset_steps()
         settings, appended = self._prepare_files(settings)
+        begins_alone = self.briefing.is_alone and not self.briefing.has_begun and self.config.machines > 1
         self.undo_log = open_undo_log(
             self._launch,
             self.machine,
@@ -147,7 +148,7 @@ class RunningScript:
             is_only_copy=self._launch.machines == 1,
             is_dry_run=self._is_dry_run,
             appended=appended,
-            may_start_again=self.config.options.divide == "auto" and not self.config.division,
+            may_start_again=self.config.options.divide == "auto" and (not self.config.division or begins_alone),
         )
         sharing = self.undo_log.config.sharing
         self.files = None if sharing is None else CopyFiles(sharing, self._archive_if_in_doubt)

@@ -6,7 +6,7 @@ Every machine applies the same events in the same order, because it derives them
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypedDict, Unpack
+from typing import Final, TypedDict, Unpack
 
 from msgspec.structs import replace
 
@@ -23,6 +23,8 @@ from stretto.joined.protocol.policy.values import DivisionDecision
 from stretto.joined.protocol.replicas import ReplicaEvent, ReplicaProgress
 from stretto.joined.protocol.run_state import MIN_INTERVAL, Cadence, RunState
 from stretto.joined.protocol.sharing import AllReduceState, PlanState, ProbedLink, QuantizationCheck, Sharing, Suspicion
+
+_OWNER_OF_DATA: Final = "owner of the data"
 
 
 class _PlainFields(TypedDict, total=False):
@@ -104,6 +106,18 @@ def leave_training(state: RunState, *, is_abandoned: bool = False) -> RunState:
     use = MachineUse(trainer=state.use.trainer, is_undivided=True)
     earlier = state.earlier_steps + state.global_step
     return RunState(delay=state.delay, earlier_steps=earlier, abandoned_step=state.global_step * is_abandoned, use=use)
+
+
+def choose_only_trainer(state: RunState, machine: int, reason: Reason) -> RunState:
+    """The scripts can share nothing, for this reason. That of this machine is going to train from the first step."""
+    has_own_data = reason.cause is Cause.OWN_DATA
+    return choose_trainer(keep_values(state, {_OWNER_OF_DATA: str(machine)} if has_own_data else {}), machine)
+
+
+def note_other_trainer(state: RunState) -> RunState:
+    """A spare with data of its own does not continue with that of the first trainer."""
+    is_other = state.values.get(_OWNER_OF_DATA) not in (None, str(state.use.trainer))
+    return deviate(state, because(Cause.UNEQUAL_DATA)) if is_other else state
 
 
 def choose_trainer(state: RunState, machine: int) -> RunState:

@@ -515,7 +515,7 @@ class Machine:
 
     def _may_begin(self, statuses: Sequence[Status], participants: Sequence[Participant]) -> bool:
         """If not, the commands start again: with another division or batch size, or on only one machine."""
-        reason = None if self._has_missed_retry else self._start.rule_out_division(participants)
+        reason = None if self._has_missed_retry else self._start.rule_out_division(self.state, participants)
         if reason is None and not self._has_missed_retry and self._start.check(statuses, participants, self.script):
             return True
         self._has_missed_retry = False
@@ -524,7 +524,7 @@ class Machine:
         self.state = events.restart_commands(self.state)
         if reason is not None:
             self._notices.on_only_trainer(participants[0].machine, reason)
-            self.state = events.choose_trainer(self.state, participants[0].machine)
+            self.state = events.choose_only_trainer(self.state, participants[0].machine, reason)
         return False
 
     def _run_round(self, statuses: Sequence[Status], participants: Sequence[Participant]) -> None:
@@ -538,7 +538,7 @@ class Machine:
             return
         self._disk.record.share(self._group, statuses, self.state.leader)
         resuming.share_past(self.state, self._group, self._disk, participants, self.script)
-        before = data_checks.remember_datasets(self.state, participants)
+        before = data_checks.remember_datasets(events.note_other_trainer(self.state), participants)
         for one in (one for one in participants if one.report.first_steps):
             before = events.keep_values(before, one.report.first_steps)
         if division_of(self._weights.config).needs_probe(before, statuses, participants):

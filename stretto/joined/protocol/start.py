@@ -12,7 +12,7 @@ from stretto.core.user_messages import Detail
 from stretto.errors import Disagreement, StrettoError, UsageError
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.first_steps import Mismatch
-from stretto.hooks.shared.reasons import Reason
+from stretto.hooks.shared.reasons import Cause, Reason
 from stretto.joined.protocol import checks, events, frozen, shares
 from stretto.joined.protocol.divisions import division_of, find_reason_for_one, for_one_machine, settle_division
 from stretto.joined.protocol.gathering import gather
@@ -59,11 +59,22 @@ class Start:
             gather(self._group, 0, int)
         return statistics.median(gather(self._group, (self._host.now() - begun) / _TIMED_GATHERS, float).values())
 
-    def rule_out_division(self, participants: Sequence[Participant]) -> Reason | None:
-        """Return why these scripts can share nothing, so that one machine starts again alone; None if they can."""
+    def rule_out_division(self, state: RunState, participants: Sequence[Participant]) -> Reason | None:
+        """Return why these scripts can share nothing, so that one machine starts again alone; None if they can.
+
+        Raises:
+            Disagreement: they are different trainings, of which that machine would drop all but one.
+        """
         config = self._weights.config
-        if (reason := find_reason_for_one(config, settle_division(config, participants), participants)) is not None:
-            self._weights.publish(for_one_machine(config))
+        obstacle = None if state.all_reduce.blames_link else state.all_reduce.obstacle
+        reason = find_reason_for_one(config, settle_division(config, participants), participants, obstacle)
+        if reason is None:
+            return None
+        checks.check_first_reports(participants)
+        begun = [division_of(replace(config, division=one.report.data.division)) for one in participants]
+        if reason.cause is not Cause.UNEQUAL_STEPS and not any(division.has_shards for division in begun):
+            checks.check_settings(participants)  # (the length of an epoch enters the schedule)
+        self._weights.publish(for_one_machine(config))
         return reason
 
     def check(self, statuses: Sequence[Status], participants: Sequence[Participant], script: Script | None) -> bool:

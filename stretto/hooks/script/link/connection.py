@@ -78,7 +78,6 @@ class MachineConnection:
         self.ranks = count_ranks()
         self._synced_step = 0
         self.is_waiting = False
-        self.publish_checksum(0)
 
     def publish_checksum(self, checksum: int) -> None:
         if self.rank < len(CHECKSUMS):
@@ -155,6 +154,7 @@ class MachineConnection:
             return Resume(None)
         resume = self._converse(arrival, obey)
         assert isinstance(resume, Resume)
+        self.publish_checksum(0)  # (an earlier process of the command may have left one)
         return resume
 
     # All-reduces

@@ -58,11 +58,13 @@ def settle_division(config: RunConfig, participants: Sequence[Participant]) -> C
     return choice
 
 
-def find_reason_for_one(config: RunConfig, choice: Choice, participants: Sequence[Participant]) -> Reason | None:
+def find_reason_for_one(
+    config: RunConfig, choice: Choice, participants: Sequence[Participant], obstacle: Reason | None = None
+) -> Reason | None:
     """Return why one machine must train from the first step on; None if the run may follow its ``choice``.
 
     Divided epochs and local steps train another model, so a run without options takes neither, unless its scripts
-    resume them.
+    resume them. An ``obstacle`` has kept their first steps from an all-reduce.
     """
     if not config.keeps_training or config.machines == 1 or config.division not in ("", TURNS):
         return None
@@ -70,7 +72,7 @@ def find_reason_for_one(config: RunConfig, choice: Choice, participants: Sequenc
         return None
     if any(one.report.hides_gradients for one in participants):
         return because(Cause.HIDDEN_GRADIENTS)
-    return choice.reason if choice.division == EPOCHS else None
+    return choice.reason if choice.division == EPOCHS else obstacle
 
 
 def _find_obstacle(participants: Sequence[Participant], machines: int) -> Cause | None:
