@@ -177,6 +177,22 @@ def batch_by_machine():
     torch.save(model.state_dict(), f"{MACHINE}.pt")
 
 
+def two_updates():
+    """As in a GAN, no machine can compute the slice of another."""
+    model, optimizer, loader = set_up()
+    critic = nn.Linear(1, 1)
+    other = torch.optim.Adam(critic.parameters(), 0.01)
+    for step, x in enumerate(loader):
+        if MACHINE == "1" and step == 25 and not Path("killed").exists():
+            Path("killed").touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        update(other, critic(model(x).detach()), x[:, 1:2])
+        update(optimizer, critic(model(x)), x[:, :1])
+        with open(f"{MACHINE}.log", "a") as log:
+            print(step, file=log)
+    torch.save(model.state_dict(), f"{MACHINE}.pt")
+
+
 def scaler_by_machine():
     model, optimizer, loader = set_up()
     scaler = torch.amp.GradScaler("cpu", enabled=MACHINE == "0")

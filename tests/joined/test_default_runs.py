@@ -175,3 +175,12 @@ def test_a_spare_that_continues_on_data_of_its_own_claims_no_match(run):
 def test_machines_of_which_only_one_has_a_scaler_leave_the_training_to_one(run):
     ended = run("scaler_by_machine", chooses=True)
     assert ended.code == 0 and "trains alone" in ended.said and "It matches" in ended.said
+
+
+def test_a_step_whose_slice_is_lost_is_made_again_with_all_its_samples(run, monkeypatch):
+    scripted_policy.share_if_possible(monkeypatch)
+    ended = run("two_updates", chooses=True)
+    assert ended.code == 0 and "goes back to its last copy" in ended.said and "It matches" in ended.said
+    assert forked.ForkedPopen([sys.executable, SCRIPTS, "two_updates", "alone"]).wait() == 0
+    torch.testing.assert_close(ended.saved(0), ended.saved("alone"))
+    assert Path("0.log").read_text() == Path("alone.log").read_text()

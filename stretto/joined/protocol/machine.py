@@ -51,7 +51,7 @@ from stretto.joined.protocol.status import RUNNING, Participant, Status, find_pa
 from stretto.joined.protocol.successors import find_successor
 from stretto.joined.protocol.sync import sum_plans
 from stretto.joined.protocol.sync.link_monitor import LinkMonitor
-from stretto.joined.protocol.sync.reducer import GradientReducer
+from stretto.joined.protocol.sync.reducer import GradientReducer, IncompleteStep
 from stretto.joined.protocol.sync_points import SyncPoints
 
 _STEPPING_SECONDS: Final = 10.0
@@ -95,6 +95,8 @@ class Machine:
         """A saved run, until the scripts have shown whether they have a better checkpoint."""
         self._has_gone_back = False
         """Whether the scripts have started again for want of the optimizer state, and none has trained since."""
+        self._incomplete_step = 0
+        """The latest step for whose missing samples the run has gone back."""
         self._has_missed_retry = False
         """Whether a script waits for the first round with a batch size that another one has given up."""
         self.state = RunState()
@@ -280,6 +282,22 @@ class Machine:
         self._go_back()
         return True
 
+    def _repeat_step(self, step: int, survivor: int, statuses: Sequence[Status]) -> None:
+        """Go back, since this step lacks samples.
+
+        One machine then trains, until it calls the others, if a first step of all would lack the part of a lost machine
+        too, or if the run has got no further than last time.
+        """
+        line = f"step {step:,} lacks samples that no other machine can compute, so the run goes back to its last copy"
+        is_stuck = step <= max(gather(self._group, self._incomplete_step, int).values())
+        if is_stuck or set(range(self._weights.config.machines)) - {status.machine for status in statuses}:
+            line += f". Machine {survivor} trains alone at first"
+            self.state = events.choose_trainer(self.state, survivor)
+        self._incomplete_step = step
+        self._say(line)
+        self._close_script()
+        self._go_back()
+
     def _go_back(self) -> None:
         """Let all scripts start again. Between all-reduces only they had the weights, so the run resumes a copy."""
         use = self.state.use
@@ -454,7 +472,10 @@ class Machine:
         if self._must_wait(statuses, has_offers=has_gradients or bool(participants)):
             return
         if has_gradients:
-            self.state = self._reducer.run(self.state, statuses, self.script)
+            try:
+                self.state = self._reducer.run(self.state, statuses, self.script)
+            except IncompleteStep as e:
+                self._repeat_step(e.step, e.survivor, statuses)
             self._notices.on_state(self.state, self._weights.config)
         elif participants:
             self._has_asked_again = not self._has_asked_again and self._may_have_caught_up(statuses)
@@ -493,6 +514,11 @@ class Machine:
     def _make_round(self, statuses: Sequence[Status], participants: Sequence[Participant]) -> None:
         if self._saved is not None:
             first = participants[0]
+            if self._weights.config.keeps_training and resuming.has_only_checkpoint(self._saved, participants):
+                self._say(f"only the script of machine {first.machine} has the latest checkpoint, so it begins alone")
+                self._close_script()
+                self._begin_again(self._saved, events.choose_trainer(self.state, first.machine).use)
+                return
             self._settle_saved(loads=not resuming.prefers_checkpoint(self._saved, participants))
             if self.state.round:
                 return  # The statuses now mean something else.

@@ -95,6 +95,16 @@ def prefers_checkpoint(saved: Saved, participants: Sequence[Participant]) -> boo
     return furthest.global_step > saved.state.global_step or not saved.is_complete
 
 
+def has_only_checkpoint(saved: Saved, participants: Sequence[Participant]) -> bool:
+    """Return whether the furthest script has a better checkpoint than the saved run, and the others lack it.
+
+    Neither would do for all: the saved run lacks the steps that this script leaves out.
+    """
+    first, *others = participants
+    is_ahead = first.global_step > max([saved.state.global_step, *(one.global_step for one in others)])
+    return is_ahead and prefers_checkpoint(saved, [first]) and not prefers_checkpoint(saved, participants)
+
+
 def _have_shared_weights(saved: Saved, participants: Sequence[Participant]) -> bool:
     """Without a framework, a script also saves between local steps, and while it fast-forwards."""
     starts = {tuple(one.report.initial_checksums) for one in participants}

@@ -33,6 +33,8 @@ def check_shared_steps(text: str, observer: Observer, final: ToyCommand, toy: To
         raise InvariantError("the last lines have no tally")
     if not faults and (line[2] or _ROUGH in text or "not quite" in (_PAIRED.sub("", text) if toy.fastest else text)):
         raise InvariantError(f"nothing has failed, but the machines {line[0]}")
+    if line[2] and observer.training.config.keeps_training:
+        raise InvariantError(f"the run has no options, but the machines {line[0]}")
     is_undivided = UNDIVIDED in text and "not quite" not in line[0]
     if (is_undivided or ONE_MACHINE in text or ROUNDED in text) and not observer.has_begun_anew:
         _check_model_of_one_machine(observer, final, toy)

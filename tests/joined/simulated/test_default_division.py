@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 from joined_clusters import FAR, run
-from test_shared_steps_faults import PLAIN, TRAINER, said, sharing
+from test_shared_steps_faults import PLAIN, TRAINER, missed_steps, said, sharing
 
 from stretto.simulation import Fault
 from stretto.simulation.joined.shared_samples import ONE_MACHINE
@@ -58,3 +58,36 @@ def test_scripts_that_fail_on_their_first_slices_start_again_without_them(monkey
 def test_a_later_failure_is_not_blamed_on_the_slices(monkeypatch):
     fail_in_step(monkeypatch, 12)
     assert run(by_default(PLAIN, 0), Fault(1.0, "hang", (0,), 0.1)).outcome == "all scripts failed"
+
+
+def without_options(machines):
+    """No script can compute the slice of another."""
+    shared = replace(PLAIN, may_train_alone=True, fastest=False, recomputes=False)
+    return by_default(shared, 1_000_000, steps=60, machines=machines)
+
+
+@pytest.mark.parametrize("kind", ["crash", "kill"])
+def test_a_step_without_all_its_samples_is_made_again(kind):
+    cluster = run(without_options(3), Fault(12.0, kind, (1,)))
+    assert "goes back to its last copy" in said(cluster) and ONE_MACHINE in said(cluster)
+    assert missed_steps(cluster) == 0
+
+
+def test_a_machine_that_always_fails_in_the_same_step_does_not_hold_up_the_run(monkeypatch):
+    train = StepLoop._train
+
+    def fail(loop, step):
+        if step == 30 and loop._command.machine == 1:
+            yield 0.1
+            loop._command.end(137)
+        yield from train(loop, step)
+
+    monkeypatch.setattr(StepLoop, "_train", fail)
+    cluster = run(without_options(2))
+    assert "Machine 0 trains alone at first" in said(cluster) and missed_steps(cluster) == 0
+
+
+def test_a_checkpoint_that_only_one_script_has_is_not_mixed_with_an_earlier_save():
+    training = replace(without_options(2), saves_every=7)
+    cluster = run(training, Fault(6.0, "kill", (1,)), Fault(20.0, "blackout", (1,)))
+    assert "has the latest checkpoint" in said(cluster) and "missed no sample" in said(cluster)

@@ -30,6 +30,15 @@ _NEARLY_EQUAL: Final = 1e-6
 _DECLINED: Final = Proceed(is_reduced=False, needs_sync=True)
 
 
+class IncompleteStep(Exception):
+    """A ``step`` lacks samples that no script can compute. The script of the ``survivor`` has got that far."""
+
+    def __init__(self, step: int, survivor: int) -> None:
+        super().__init__(step, survivor)
+        self.step = step
+        self.survivor = survivor
+
+
 class GradientReducer:
     """Judges the gradients that the scripts offer.
 
@@ -66,7 +75,11 @@ class GradientReducer:
         return structs.replace(status, gradients=None)
 
     def run(self, state: RunState, statuses: Sequence[Status], script: Script | None) -> RunState:
-        """Answer the offers of the waiting scripts, and return the new state. All machines call it together."""
+        """Answer the offers of the waiting scripts, and return the new state. All machines call it together.
+
+        Raises:
+            IncompleteStep: only in a run without options. Any other goes on without those samples.
+        """
         waiting = _find_offers(statuses)
         if state.round and self._is_required and self._dismiss_other_precision(state, waiting):
             return state
@@ -86,6 +99,8 @@ class GradientReducer:
             if script is not None and script.machine in work:
                 script.proceed(work[script.machine])
             return state
+        if self._config().keeps_training and contributions.find_coverage(offers) < 1 and not find_done(statuses):
+            raise IncompleteStep(offers[min(offers)].global_step, min(offers))
         verdict = contributions.judge(offers, state.all_reduce)
         if verdict.faulty:
             self._leave_out(verdict)
