@@ -58,6 +58,9 @@ _STEPPING_SECONDS: Final = 10.0
 """A machine whose script takes longer for its steps tells the others that it is still there."""
 _IDLE_SECONDS: Final = 1.0
 """The same interval while scripts only start or end."""
+_ENDING_SECONDS: Final = 0.02
+"""The same while the others may be waiting for the exit code of its command."""
+_MOST_REPEATS: Final = 3
 
 
 class Machine:
@@ -95,8 +98,8 @@ class Machine:
         """A saved run, until the scripts have shown whether they have a better checkpoint."""
         self._has_gone_back = False
         """Whether the scripts have started again for want of the optimizer state, and none has trained since."""
-        self._incomplete_step = 0
-        """The latest step for whose missing samples the run has gone back."""
+        self._incomplete = 0, 0
+        """The furthest step that has lacked samples, and how often the run has gone back without getting further."""
         self._has_missed_retry = False
         """Whether a script waits for the first round with a batch size that another one has given up."""
         self.state = RunState()
@@ -282,20 +285,26 @@ class Machine:
         self._go_back()
         return True
 
-    def _repeat_step(self, step: int, survivor: int, statuses: Sequence[Status]) -> None:
+    def _repeat_step(self, step: int, survivor: int) -> None:
         """Go back, since this step lacks samples.
 
-        One machine then trains, until it calls the others, if a first step of all would lack the part of a lost machine
-        too, or if the run has got no further than last time.
+        Raises:
+            ScriptFailed: the run keeps going back without getting further.
         """
-        line = f"step {step:,} lacks samples that no other machine can compute, so the run goes back to its last copy"
-        is_stuck = step <= max(gather(self._group, self._incomplete_step, int).values())
-        if is_stuck or set(range(self._weights.config.machines)) - {status.machine for status in statuses}:
-            line += f". Machine {survivor} trains alone at first"
-            self.state = events.choose_trainer(self.state, survivor)
-        self._incomplete_step = step
-        self._say(line)
+        furthest, tries = max(gather(self._group, self._incomplete, tuple[int, int]).values())
+        self._incomplete = (step, 1) if step > furthest else (furthest, tries + 1)
+        line = f"step {step:,} lacks samples that no other machine can compute"
+        if self._incomplete[1] > _MOST_REPEATS:
+            raise ScriptFailed(
+                f"{line}, and the run has gone back {tries} times without getting further. The save stays. Correct or "
+                "leave out the machine that fails, and add --resume. With --divide steps, the others go on without it"
+            )
         self._close_script()
+        if self.state.round:
+            self._say(f"{line}, so the run goes back to its last copy")
+        else:
+            self._say(f"{line}, so machine {survivor} begins again alone")
+            self.state = events.choose_trainer(self.state, survivor)
         self._go_back()
 
     def _go_back(self) -> None:
@@ -345,6 +354,7 @@ class Machine:
             state="spare" if self._share is None else "starting",
             host=self._host.name,
             lacks_state=self._lacks_state,
+            is_stopping=self.is_stopping,
             sees_newcomer=self._group.sees_newcomer,
             wants_weights=self._disk.wants_weights,
             wants_round=self._disk.wants_round,
@@ -366,7 +376,9 @@ class Machine:
             return _IDLE_SECONDS * (self._is_awaited or not self._others_wait)
         if script.state == "stepping" and not (own.is_stalled or self._lacks_state):
             return _STEPPING_SECONDS
-        return _IDLE_SECONDS if script.state in RUNNING and not self._others_wait else 0.0
+        if script.state in RUNNING and not self._others_wait:
+            return _IDLE_SECONDS
+        return _ENDING_SECONDS if script.state == "ending" else 0.0
 
     def _gather(self, own: Status) -> list[Status]:
         """Return the statuses of all machines, the oldest first, and follow what they say."""
@@ -475,7 +487,7 @@ class Machine:
             try:
                 self.state = self._reducer.run(self.state, statuses, self.script)
             except IncompleteStep as e:
-                self._repeat_step(e.step, e.survivor, statuses)
+                self._repeat_step(e.step, e.survivor)
             self._notices.on_state(self.state, self._weights.config)
         elif participants:
             self._has_asked_again = not self._has_asked_again and self._may_have_caught_up(statuses)
@@ -514,8 +526,8 @@ class Machine:
     def _make_round(self, statuses: Sequence[Status], participants: Sequence[Participant]) -> None:
         if self._saved is not None:
             first = participants[0]
-            if self._weights.config.keeps_training and resuming.has_only_checkpoint(self._saved, participants):
-                self._say(f"only the script of machine {first.machine} has the latest checkpoint, so it begins alone")
+            if self._weights.config.keeps_training and resuming.must_begin_alone(self._saved, self.state, participants):
+                self._say(f"not all machines can continue from the latest checkpoint, so machine {first.machine} does")
                 self._close_script()
                 self._begin_again(self._saved, events.choose_trainer(self.state, first.machine).use)
                 return

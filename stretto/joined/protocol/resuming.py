@@ -95,14 +95,15 @@ def prefers_checkpoint(saved: Saved, participants: Sequence[Participant]) -> boo
     return furthest.global_step > saved.state.global_step or not saved.is_complete
 
 
-def has_only_checkpoint(saved: Saved, participants: Sequence[Participant]) -> bool:
-    """Return whether the furthest script has a better checkpoint than the saved run, and the others lack it.
+def must_begin_alone(saved: Saved, state: RunState, participants: Sequence[Participant]) -> bool:
+    """Return whether the furthest scripts have a later checkpoint than the saved run, but have begun badly from it.
 
-    Neither would do for all: the saved run lacks the steps that this script leaves out.
+    Either other scripts lack it, or the first step has lacked the part of a lost machine. The saved run would not do
+    either: it lacks the steps that these scripts leave out.
     """
-    first, *others = participants
-    is_ahead = first.global_step > max([saved.state.global_step, *(one.global_step for one in others)])
-    return is_ahead and prefers_checkpoint(saved, [first]) and not prefers_checkpoint(saved, participants)
+    furthest = [one for one in participants if one.global_step == participants[0].global_step]
+    is_later = furthest[0].global_step > saved.state.global_step and prefers_checkpoint(saved, furthest)
+    return is_later and (bool(state.all_reduce.short_step) or not prefers_checkpoint(saved, participants))
 
 
 def _have_shared_weights(saved: Saved, participants: Sequence[Participant]) -> bool:

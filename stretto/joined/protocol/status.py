@@ -153,6 +153,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
     norm: float | None = None
     is_released: bool = False
     lacks_state: bool = False
+    is_stopping: bool = False
     sees_newcomer: bool = False
     wants_weights: bool = False
     wants_round: bool = False

@@ -6,7 +6,7 @@ import pytest
 from joined_clusters import FAR, run
 from test_shared_steps_faults import PLAIN, TRAINER, missed_steps, said, sharing
 
-from stretto.simulation import Fault
+from stretto.simulation import Fault, InvariantError
 from stretto.simulation.joined.shared_samples import ONE_MACHINE
 from stretto.simulation.joined.step_loop import StepLoop
 
@@ -73,7 +73,7 @@ def test_a_step_without_all_its_samples_is_made_again(kind):
     assert missed_steps(cluster) == 0
 
 
-def test_a_machine_that_always_fails_in_the_same_step_does_not_hold_up_the_run(monkeypatch):
+def test_a_machine_that_always_fails_in_the_same_step_ends_the_run(monkeypatch):
     train = StepLoop._train
 
     def fail(loop, step):
@@ -83,11 +83,11 @@ def test_a_machine_that_always_fails_in_the_same_step_does_not_hold_up_the_run(m
         yield from train(loop, step)
 
     monkeypatch.setattr(StepLoop, "_train", fail)
-    cluster = run(without_options(2))
-    assert "Machine 0 trains alone at first" in said(cluster) and missed_steps(cluster) == 0
+    with pytest.raises(InvariantError, match=r"ended with ScriptFailed: step 30 .* gone back 3 times"):
+        run(without_options(2))
 
 
 def test_a_checkpoint_that_only_one_script_has_is_not_mixed_with_an_earlier_save():
     training = replace(without_options(2), saves_every=7)
     cluster = run(training, Fault(6.0, "kill", (1,)), Fault(20.0, "blackout", (1,)))
-    assert "has the latest checkpoint" in said(cluster) and "missed no sample" in said(cluster)
+    assert "from the latest checkpoint" in said(cluster) and "missed no sample" in said(cluster)

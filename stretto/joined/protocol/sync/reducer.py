@@ -27,6 +27,8 @@ from stretto.joined.protocol.sync.sum_plans import SumPlans
 
 _NEARLY_EQUAL: Final = 1e-6
 """The sums of such weights differ by at most this fraction of their norm."""
+_EXIT_SECONDS: Final = 30
+"""A command that runs on for longer after its training has not crashed."""
 _DECLINED: Final = Proceed(is_reduced=False, needs_sync=True)
 
 
@@ -99,8 +101,8 @@ class GradientReducer:
             if script is not None and script.machine in work:
                 script.proceed(work[script.machine])
             return state
-        if self._config().keeps_training and contributions.find_coverage(offers) < 1 and not find_done(statuses):
-            raise IncompleteStep(offers[min(offers)].global_step, min(offers))
+        if self._config().keeps_training and not _may_make_step(state, statuses, offers):
+            return state
         verdict = contributions.judge(offers, state.all_reduce)
         if verdict.faulty:
             self._leave_out(verdict)
@@ -189,6 +191,29 @@ def _should_go_apart(state: RunState, statuses: Sequence[Status], waiting: Offer
     offers = waiting.values()
     are_alike = len({(x.global_step, x.origin) for x in offers}) == 1 and not _compare_precisions(waiting)
     return are_alike and all(offer.can_go_alone for offer in offers)
+
+
+def _may_make_step(state: RunState, statuses: Sequence[Status], offers: Offers) -> bool:
+    """Return whether a step that needs all its samples may be made; False until a script's exit code is known.
+
+    Raises:
+        IncompleteStep: it lacks some, and the run can go back.
+    """
+    if contributions.find_coverage(offers) >= 1 or not _can_go_back(state, statuses, offers):
+        return True
+    if any(status.state == "ending" and status.quiet_seconds < _EXIT_SECONDS for status in statuses):
+        return False
+    if find_done(statuses):
+        return True
+    raise IncompleteStep(offers[min(offers)].global_step, min(offers))
+
+
+def _can_go_back(state: RunState, statuses: Sequence[Status], offers: Offers) -> bool:
+    """The first round judges the first steps of scripts that resume a run, or that have unequal steps."""
+    if not state.round and (state.has_begun or len({offer.count for offer in offers.values()}) > 1):
+        return False
+    can_replay = not any(status.record_end is None or status.has_false_past for status in statuses)
+    return can_replay and not all(status.is_stopping for status in statuses if status.machine in offers)
 
 
 def _hold_sum(offers: Offers, summands: Offers, precision: Precision) -> bool:
