@@ -124,7 +124,7 @@ def evaluating(saves):
 
 
 def insisting():
-    """It sets its gradients by hand, so its epochs are divided. It refuses the folder of an earlier start."""
+    """It sets its gradients by hand, so the plan starts it again. It refuses the folder of an earlier start."""
     Path("out").mkdir()
     Path("out/log").write_text("begun")
     os.utime("out/log", (0, 0))  # (as a copied or unpacked file, it seems old)

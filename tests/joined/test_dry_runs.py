@@ -111,7 +111,7 @@ def test_named_turns_begin_at_once(plan):
 def test_a_script_that_must_start_again_may_insist_on_a_new_folder(plan):
     Path("notes").write_text("from before")
     found = plan("insisting")
-    assert {row["division"] for row in found["forecasts"]} == {"epochs"} and "starts once more" in found["said"]
+    assert all(row["trains_alone"] for row in found["forecasts"]) and "starts once more" in found["said"]
     assert Path("notes").read_text() == "from before"
     assert len(list(Path().glob(".before-restart/**/out/log"))) == 1
     assert found["said"].count("the script has left") == 1 and "has left 'out'" in found["said"]

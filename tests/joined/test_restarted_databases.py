@@ -1,6 +1,7 @@
 """After a restart, a script's SQLite database has each row once, or the command fails and keeps its save."""
 
 import os
+import re
 import sqlite3
 import time
 from contextlib import closing
@@ -148,7 +149,9 @@ def test_a_machine_that_trains_beside_a_spare_has_each_row_once(jobs):
     training.script.append("{machine}")
     training.finish(Stop(0.8))
     assert "replays its" in training.said
-    assert has_rows_of_script_alone(training, "losses-0.db", "steps")
+    trainer = re.search(r"machine (\d) trains alone", training.said)[1]  # (the faster one)
+    rows = execute(training.project / f"losses-{trainer}.db", "SELECT * FROM steps")
+    assert rows == execute(training.top / "alone/losses-0.db", "SELECT * FROM steps")
 
 
 def test_with_shared_steps_a_restart_fails_until_the_database_is_moved_away(jobs, monkeypatch):
