@@ -47,7 +47,7 @@ from stretto.joined.protocol.reporting.sync_modes import find_deviation, summari
 from stretto.joined.protocol.rounds import Rounds
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.start import Start, check_same_training, ended_early
-from stretto.joined.protocol.status import RUNNING, Participant, Status, find_participants
+from stretto.joined.protocol.status import RUNNING, Participant, State, Status, find_participants
 from stretto.joined.protocol.successors import find_successor
 from stretto.joined.protocol.sync import sum_plans
 from stretto.joined.protocol.sync.link_monitor import LinkMonitor
@@ -291,7 +291,7 @@ class Machine:
         Raises:
             ScriptFailed: the run keeps going back without getting further.
         """
-        furthest, tries = max(gather(self._group, self._incomplete, tuple[int, int]).values())
+        furthest, tries = self._incomplete
         self._incomplete = (step, 1) if step > furthest else (furthest, tries + 1)
         line = f"step {step:,} lacks samples that no other machine can compute"
         if self._incomplete[1] > _MOST_REPEATS:
@@ -355,6 +355,7 @@ class Machine:
             host=self._host.name,
             lacks_state=self._lacks_state,
             is_stopping=self.is_stopping,
+            incomplete=self._incomplete,
             sees_newcomer=self._group.sees_newcomer,
             wants_weights=self._disk.wants_weights,
             wants_round=self._disk.wants_round,
@@ -432,7 +433,14 @@ class Machine:
                 self._disk.adopt(extras)
             self._lacks_state = False
         left = [status for status in statuses if status.label in found]
-        return [replace(status, lacks_state=False) for status in left] if sender in found else left
+        if sender not in found:
+            return left
+        latest = next(status.incomplete for status in left if status.label == sender)
+        if latest != self._incomplete:  # The run has gone back while this machine was away.
+            self._incomplete = latest
+            self._close_script()
+        left = [status if status.incomplete == latest else _without_script(status) for status in left]
+        return [replace(status, lacks_state=False, incomplete=latest) for status in left]
 
     def _follow_assignment(self, statuses: Sequence[Status]) -> list[Status]:
         """Start the command if this machine has got a place in the run. Return the statuses with these places."""
@@ -705,3 +713,10 @@ def _with_share(status: Status, machine: int | None, use: MachineUse) -> Status:
         return status
     status = replace(status, report=None, gradients=None, sum_wait=None, question=None, norm=None, is_released=False)
     return replace(status, machine=machine, state="spare" if machine is None or use.is_spare(machine) else "starting")
+
+
+def _without_script(status: Status) -> Status:
+    state: State = "spare" if status.machine is None else "starting"
+    return Status(
+        label=status.label, machine=status.machine, state=state, host=status.host, record_end=status.record_end
+    )

@@ -66,10 +66,17 @@ def without_options(machines):
     return by_default(shared, 1_000_000, steps=60, machines=machines)
 
 
-@pytest.mark.parametrize("kind", ["crash", "kill"])
+@pytest.mark.parametrize("kind", ["crash", "kill", "stop"])
 def test_a_step_without_all_its_samples_is_made_again(kind):
-    cluster = run(without_options(3), Fault(12.0, kind, (1,)))
-    assert "goes back to its last copy" in said(cluster) and ONE_MACHINE in said(cluster)
+    """A machine that only pauses comes back with a script that is ahead of the run."""
+    cluster = run(
+        without_options(3), Fault(12.0, kind, (1,), 6.0 * (kind == "stop")), Fault(60.0, "slow", (0,), pieces=1)
+    )
+    assert (
+        said(cluster).count("goes back to its last copy") <= 3
+        and "goes back" in said(cluster)
+        and ONE_MACHINE in said(cluster)
+    )
     assert missed_steps(cluster) == 0
 
 

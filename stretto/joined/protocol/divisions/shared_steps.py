@@ -139,7 +139,7 @@ class SharedSteps:
             return RoundDecider(self._config, statuses, active).review(state)
         if _is_finished(statuses, state, state.global_step):
             return state
-        return self._continue_turns(state)
+        return self._leave_out_absent(self._continue_turns(state), participants)
 
     def _continue_turns(self, state: RunState) -> RunState:
         """All scripts are new. A saved run knows only by its assignments that it takes turns."""
@@ -149,6 +149,18 @@ class SharedSteps:
         is_unsliced = self._config.keeps_training and state.sharing.has_turns and self.name != BATCHES
         use = replace(state.use, takes_turns=sharing.has_turns, needs_timing=is_unsliced and state.use.trainer is None)
         return events.update(state, sharing=sharing, use=use)
+
+    def _leave_out_absent(self, state: RunState, participants: Sequence[Participant]) -> RunState:
+        """All scripts are new. Their loaders must not cut the first batches for a machine that may never come."""
+        assignments = state.sharing.assignments
+        start = state.global_step + 1
+        coming = assignments[assignments.index(assignment_at(assignments, start)) :]
+        present = {one.machine for one in participants}
+        if not (state.round and self._config.keeps_training) or all(one.workers <= present for one in coming):
+            return state
+        to_one = dataclasses.replace(Assignment.to_one(participants[0].machine, self._config.machines), start=start)
+        earlier = (one for one in assignments if one.start < start)
+        return events.update(state, sharing=replace(state.sharing, assignments=(*earlier, to_one)))
 
     def _count_from(self, state: RunState, first: Participant) -> RunState:
         """Begin the count of the steps with this script's."""
