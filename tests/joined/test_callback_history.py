@@ -86,13 +86,15 @@ def test_a_resume_ends_like_the_script_alone_also_on_a_machine_without_its_files
     assert_same_result(alone(loop, **arguments), ended.saved(0), ended.saved(1))
 
 
-def test_a_log_of_lightning_gets_no_rows_from_a_replay(train, saved_runs):
+def test_a_resumed_log_of_lightning_has_each_row_once_in_its_first_folder(train, saved_runs):
     assert train("lightning", ALL_REDUCE, "--restarts=0", steps=80, ends_at=73).code == 1
     ended = train("lightning", ALL_REDUCE, steps=80)
     saved = int(re.search(r"saved state, after step (\d+)", ended.said)[1])
-    with open("out-0/lightning_logs/version_1/metrics.csv") as log:
-        steps = [int(row["step"]) + 1 for row in csv.DictReader(log)]
-    assert 10 < saved <= min(steps) and max(steps) == 80
+    assert saved > 10 and [path.name for path in Path("out-0/lightning_logs").iterdir()] == ["version_0"]
+    alone("lightning", steps=80)
+    logs = (Path(f"out-{name}/lightning_logs/version_0/metrics.csv").read_text() for name in (0, "alone"))
+    joined, expected = ([row["step"] for row in csv.DictReader(log.splitlines())] for log in logs)
+    assert joined == expected
 
 
 @pytest.mark.proof

@@ -21,6 +21,7 @@ from ..context import AdapterContext, MicroBatchQueue
 from ..signatures import has
 from .batches import LightningBatches
 from .control import LightningControl
+from .log_folders import LogFolders
 from .loggers import Loggers
 from .state import MONITORS, LightningState, is_one_of
 
@@ -56,6 +57,7 @@ class LightningAdapter:
             context = self._context
             package = _package_of(module.call)
             self._loggers = Loggers(context.rank.leader, package, context.controller, lambda: context.is_repeating)
+            LogFolders(context).patch(package)
             replace(module.Trainer, "_run", self._run)
             if has(module.call, "_interrupt"):
                 replace(module.call, "_interrupt", self._interrupt)

@@ -118,6 +118,11 @@ class AppendedLogs:
                 return _Found(status, None)
         return None
 
+    def list_earlier(self) -> list[Path]:
+        """Return the logs that have lines from an earlier start of this run."""
+        logs = self._pieces.list_logs() if self._is_needed else []
+        return [log for log in logs if any(piece.written_at < self._started for piece in self._pieces.read(log))]
+
     def has_notes(self, log: Path) -> bool:
         """Return whether it is known which steps a log has from an earlier start."""
         found = self._found.get(log)
