@@ -40,7 +40,12 @@ from stretto.joined.protocol.machine_use import MachineUse
 from stretto.joined.protocol.ports import Group, Host, Script, Transfers, Weights
 from stretto.joined.protocol.reporting.history import History
 from stretto.joined.protocol.reporting.notices import Notices
-from stretto.joined.protocol.reporting.outcome import describe_tally, is_complete, warn_of_harm
+from stretto.joined.protocol.reporting.outcome import (
+    describe_incomplete_step,
+    describe_tally,
+    is_complete,
+    warn_of_harm,
+)
 from stretto.joined.protocol.reporting.progress import Progress
 from stretto.joined.protocol.reporting.summary import describe_end, describe_result, find_holders
 from stretto.joined.protocol.reporting.sync_modes import find_deviation, summarize_model
@@ -285,7 +290,7 @@ class Machine:
         self._go_back()
         return True
 
-    def _repeat_step(self, step: int, survivor: int) -> None:
+    def _repeat_step(self, step: int, survivor: int, statuses: Sequence[Status]) -> None:
         """Go back, since this step lacks samples.
 
         Raises:
@@ -293,7 +298,7 @@ class Machine:
         """
         furthest, tries = self._incomplete
         self._incomplete = (step, 1) if step > furthest else (furthest, tries + 1)
-        line = f"step {step:,} lacks samples that no other machine can compute"
+        line = describe_incomplete_step(step, statuses)
         if self._incomplete[1] > _MOST_REPEATS:
             raise ScriptFailed(
                 f"{line}, and the run has gone back {tries} times without getting further. The save stays. Correct or "
@@ -495,7 +500,7 @@ class Machine:
             try:
                 self.state = self._reducer.run(self.state, statuses, self.script)
             except IncompleteStep as e:
-                self._repeat_step(e.step, e.survivor)
+                self._repeat_step(e.step, e.survivor, statuses)
             self._notices.on_state(self.state, self._weights.config)
         elif participants:
             self._has_asked_again = not self._has_asked_again and self._may_have_caught_up(statuses)

@@ -90,7 +90,7 @@ def test_a_machine_that_always_fails_in_the_same_step_ends_the_run(monkeypatch):
         yield from train(loop, step)
 
     monkeypatch.setattr(StepLoop, "_train", fail)
-    with pytest.raises(InvariantError, match=r"ended with ScriptFailed: step 30 .* gone back 3 times"):
+    with pytest.raises(InvariantError, match=r"ended with ScriptFailed: .*machine 1 .* 137; step 30 .* back 3 times"):
         run(without_options(2))
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from stretto.hooks.shared.reasons import Cause
@@ -29,6 +30,13 @@ def describe_tally(tally: EpochTally | StepTally, final: Status | None, state: R
         return f"{line}, but the model is not quite the script's own: {explain(deviation)}" if deviation else line
     line = _describe_steps(tally, state)
     return line if final is None else f"{line}; {describe_model(state, config)}"
+
+
+def describe_incomplete_step(step: int, statuses: Sequence[Status]) -> str:
+    """Other lines have named the machines that are lost or stalled."""
+    failed = (status for status in statuses if status.exit_code)
+    causes = "".join(f"the command of machine {one.name} ended with exit code {one.exit_code}; " for one in failed)
+    return f"{causes}step {step:,} lacks samples that no other machine can compute"
 
 
 def is_complete(tally: EpochTally | StepTally, state: RunState) -> bool:
