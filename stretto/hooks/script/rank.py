@@ -342,7 +342,7 @@ class Rank:
         return self._randomness.before_step(optimizer, args, kwargs)
 
     def _refuse_swapped_tensors(self, parameters: ParameterSet) -> None:
-        """A sync point then lies between two updates of one step, where a script that trains alone cannot go on."""
+        """Refuse, on a machine that trains alone, an optimizer that swaps its parameters within a step."""
         controller = self._controller
         is_first_set = controller.training.has_begun_alone and not (controller.syncs.has_synced or parameters.number)
         if is_first_set and ParameterSet(parameters.optimizer, 1) in self._parameter_sets.values():

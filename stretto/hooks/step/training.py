@@ -17,7 +17,7 @@ class ScriptTraining:
         recipe, division: what is known of the script's steps, and how the machines divide them.
         is_run_by_trainer: whether a framework runs the whole loop.
         is_alone: whether the script computes all of each step itself, and stops only for rounds.
-        has_begun_alone: whether it has from its first line on, so that its first steps decide nothing.
+        has_begun_alone: whether it was started alone, so that its first steps do not choose how the work is divided.
         is_undivided: whether no step of the run was divided so far. The script then has its own random numbers.
         draws_batches: whether the loop makes its batches itself, and may take turns. All then draw the same ones.
         configured_micro_batches: those that a plain loop has asked its library to accumulate.

@@ -115,7 +115,7 @@ def choose_only_trainer(state: RunState, machine: int, reason: Reason) -> RunSta
 
 
 def note_other_trainer(state: RunState) -> RunState:
-    """A spare with data of its own does not continue with that of the first trainer."""
+    """Note that the model differs if each machine has its own data, and a spare has replaced the first trainer."""
     is_other = state.values.get(_OWNER_OF_DATA) not in (None, str(state.use.trainer))
     return deviate(state, because(Cause.UNEQUAL_DATA)) if is_other else state
 

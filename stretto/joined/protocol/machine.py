@@ -64,7 +64,7 @@ _STEPPING_SECONDS: Final = 10.0
 _IDLE_SECONDS: Final = 1.0
 """The same interval while scripts only start or end."""
 _ENDING_SECONDS: Final = 0.02
-"""The same while the others may be waiting for the exit code of its command."""
+"""The same interval while its command exits, since the others may be waiting for the exit code."""
 _MOST_REPEATS: Final = 3
 
 
@@ -291,7 +291,7 @@ class Machine:
         return True
 
     def _repeat_step(self, step: int, survivor: int, statuses: Sequence[Status]) -> None:
-        """Go back, since this step lacks samples.
+        """Restart all scripts from the last copy of the run, because this step lacks samples.
 
         Raises:
             ScriptFailed: the run keeps going back without getting further.
@@ -565,7 +565,7 @@ class Machine:
             self._run_round(statuses, participants)
 
     def _may_begin(self, statuses: Sequence[Status], participants: Sequence[Participant]) -> bool:
-        """If not, the commands start again: with another division or batch size, or on only one machine."""
+        """Return whether the training can begin. If not, restart it with another division or batch size, or alone."""
         reason = None if self._has_missed_retry else self._start.rule_out_division(self.state, participants)
         if reason is None and not self._has_missed_retry and self._start.check(statuses, participants, self.script):
             return True

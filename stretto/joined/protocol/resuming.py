@@ -96,10 +96,10 @@ def prefers_checkpoint(saved: Saved, participants: Sequence[Participant]) -> boo
 
 
 def must_begin_alone(saved: Saved, state: RunState, participants: Sequence[Participant]) -> bool:
-    """Return whether the furthest scripts have a later checkpoint than the saved run, but have begun badly from it.
+    """Return whether one script must restart alone from its own checkpoint, which is later than the saved run.
 
-    Either other scripts lack it, or the first step has lacked the part of a lost machine. The saved run would not do
-    either: it lacks the steps that these scripts leave out.
+    That is needed if other scripts lack the checkpoint, or if the first step after it has lacked a machine's samples.
+    Loading the saved run instead would lose the steps between the save and the checkpoint.
     """
     furthest = [one for one in participants if one.global_step == participants[0].global_step]
     is_later = furthest[0].global_step > saved.state.global_step and prefers_checkpoint(saved, furthest)

@@ -116,7 +116,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
         norm: the norm of its update, if it has taken the fragments that are due from its script.
         is_released: whether its script has gone on since the report.
         lacks_state: whether it has just joined or returned.
-        incomplete: what it knows of the times that the run has gone back for a step's samples.
+        incomplete: the furthest step that has lacked samples, and how often the run has gone back without passing it.
         sees_newcomer: whether a machine waits to join.
         wants_weights: whether it wants a copy of the weights in the next round, even if the scripts all have the same.
         wants_round: whether it wants that round after the present step.

@@ -28,7 +28,7 @@ class LogFolders:
         self._started = time.time()
 
     def patch(self, package: str) -> None:
-        """Older releases of Lightning write a CSV file whole, and so must get their new version."""
+        """Patch Lightning, unless it is too old to append to a CSV file. It then begins a new version folder."""
         loggers = sys.modules[f"{package}.loggers"]
         writer = loggers.csv_logs.ExperimentWriter
         kinds = loggers.CSVLogger, loggers.TensorBoardLogger

@@ -32,7 +32,7 @@ def sync_mode_of(config: RunConfig, state: RunState) -> SyncMode:
 
 
 def for_one_machine(config: RunConfig) -> RunConfig:
-    """Return that of a run whose spares are never called, unless it resumes with an option for turns."""
+    """Return the configuration that keeps batches whole. One machine then trains, unless an option allows turns."""
     return replace(config, division=TURNS)
 
 

@@ -151,7 +151,7 @@ class SharedSteps:
         return events.update(state, sharing=sharing, use=use)
 
     def _leave_out_absent(self, state: RunState, participants: Sequence[Participant]) -> RunState:
-        """All scripts are new. Their loaders must not cut the first batches for a machine that may never come."""
+        """After all scripts have restarted, give the next steps to one of them if an assigned machine is absent."""
         assignments = state.sharing.assignments
         start = state.global_step + 1
         coming = assignments[assignments.index(assignment_at(assignments, start)) :]

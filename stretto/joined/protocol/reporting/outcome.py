@@ -33,7 +33,7 @@ def describe_tally(tally: EpochTally | StepTally, final: Status | None, state: R
 
 
 def describe_incomplete_step(step: int, statuses: Sequence[Status]) -> str:
-    """Other lines have named the machines that are lost or stalled."""
+    """Say that a step lacks samples, and which commands have failed. Other lines name lost or stalled machines."""
     failed = (status for status in statuses if status.exit_code)
     causes = "".join(f"the command of machine {one.name} ended with exit code {one.exit_code}; " for one in failed)
     return f"{causes}step {step:,} lacks samples that no other machine can compute"

@@ -28,12 +28,12 @@ from stretto.joined.protocol.sync.sum_plans import SumPlans
 _NEARLY_EQUAL: Final = 1e-6
 """The sums of such weights differ by at most this fraction of their norm."""
 _EXIT_SECONDS: Final = 30
-"""A command that runs on for longer after its training has not crashed."""
+"""How long a step waits for the exit code of a script that has ended. After that, the script counts as finished."""
 _DECLINED: Final = Proceed(is_reduced=False, needs_sync=True)
 
 
 class IncompleteStep(Exception):
-    """A ``step`` lacks samples that no script can compute. The script of the ``survivor`` has got that far."""
+    """A ``step`` lacks samples that no script can compute. ``survivor`` is a machine that has computed its part."""
 
     def __init__(self, step: int, survivor: int) -> None:
         super().__init__(step, survivor)
@@ -209,7 +209,10 @@ def _may_make_step(state: RunState, statuses: Sequence[Status], offers: Offers) 
 
 
 def _can_go_back(state: RunState, statuses: Sequence[Status], offers: Offers) -> bool:
-    """The first round judges the first steps of scripts that resume a run, or that have unequal steps."""
+    """Return whether restarting the scripts could repair an incomplete step.
+
+    The first steps of a resumed run, and those of scripts that accumulate differently, are left to the first round.
+    """
     if not state.round and (state.has_begun or len({offer.count for offer in offers.values()}) > 1):
         return False
     can_replay = not any(status.record_end is None or status.has_false_past for status in statuses)
