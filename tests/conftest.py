@@ -42,6 +42,14 @@ def _one_thread() -> None:
     torch.set_num_threads(1)
 
 
+@pytest.fixture(autouse=True, scope="session")
+def _no_flight_recorder() -> None:
+    """Keep this process out of PyTorch's flight recorder. Its forks would inherit its rank, and warn of their own."""
+    c10d, tests = torch.distributed.distributed_c10d, os.getpid()
+    if attach := getattr(c10d, "_maybe_attach_flight_recorder", None):
+        c10d._maybe_attach_flight_recorder = lambda *args: None if os.getpid() == tests else attach(*args)
+
+
 @pytest.fixture(autouse=True)
 def _seeded() -> None:
     torch.manual_seed(0)
