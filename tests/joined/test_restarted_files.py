@@ -16,6 +16,7 @@ from stretto.hooks.files.undo_log import ARCHIVE
 from stretto.hooks.install import install
 from stretto.joined.files.output_files import describe_archive, look_at_all
 from stretto.joined.launch import Launch
+from stretto.joined.machine.continuation import Continuation
 from stretto.joined.machine.earlier_files import close_undo_log, open_undo_log
 from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder
 
@@ -155,6 +156,25 @@ def test_originals_that_a_power_cut_has_left_come_into_the_output_folder(tmp_pat
     assert look.tail == b"the best", "a backup has it while the script runs"
     close_undo_log(log)
     assert (best.parent / os.fsdecode(look.name)).read_text() == "the best"
+
+
+def test_a_save_that_ends_while_the_journal_is_removed_leaves_nothing_in_the_project(tmp_path, monkeypatch):
+    (project := tmp_path / "project").mkdir()
+    monkeypatch.chdir(project)
+    continuation = Continuation(Launch(command=("train",), output="out"), tmp_path / "machine")
+    journal = Path(continuation.prepare(0, 7, is_alone=True).journal)
+    remove_folder = os.rmdir
+
+    def save_first(path, **options):
+        if Path(path) == journal:
+            continuation.note_save()
+        remove_folder(path, **options)
+
+    monkeypatch.setattr(os, "rmdir", save_first)
+    continuation.remove_journal()
+    assert journal.exists()
+    continuation.close()
+    assert not journal.exists()
 
 
 def test_the_user_is_not_asked_to_compare_an_empty_file(tmp_path):

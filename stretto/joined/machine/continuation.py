@@ -70,6 +70,7 @@ class Continuation:
         self._attachments = Attachments(folder / "attachments")
         self._journal: Journal | None = None
         self._fetched: Path | None = None
+        self._removed: set[Path] = set()
         self._held = defaultdict[Holder, deque[float]](lambda: deque(maxlen=2))
         self._loaded_at = math.inf
         self._lock = ExitStack()
@@ -218,6 +219,7 @@ class Continuation:
                     files.keep_versions()  # (this training may write the same paths)
                 else:
                     files.close()
+        self._removed.discard(own)
         own.mkdir(mode=0o700, exist_ok=True)
         (own / owner).touch()
         (own / _HOST).write_text(socket.gethostname(), encoding="utf-8")
@@ -285,13 +287,16 @@ class Continuation:
         if self._journal is not None:
             with suppress(OSError):
                 _files_of(self._journal).close()
+                self._removed.add(self._journal.folder)
             self._journal = None
         if self._fetched is not None:
             shutil.rmtree(self._fetched, ignore_errors=True)
 
     def close(self) -> None:
+        """Call it when the threads that save have ended. They may have written into a journal during its removal."""
         self._lock.close()
-        shutil.rmtree(self._folder, ignore_errors=True)
+        for folder in (*self._removed, self._folder):
+            shutil.rmtree(folder, ignore_errors=True)
 
 
 def _may_replay_elsewhere(folder: Path) -> bool:
