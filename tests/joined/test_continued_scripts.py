@@ -159,17 +159,42 @@ def test_a_log_that_the_jobs_of_a_sweep_share_loses_no_line(jobs):
     assert all(lines.count(str(step)) == 1 for step in range(1, 61))
 
 
+REDIRECTIONS = {
+    ">>": "os.dup2(os.open('log.txt', os.O_WRONLY | os.O_APPEND), 1)\n{}",
+    "tee": """
+import subprocess
+tee = subprocess.Popen(["tee", "-a", "log.txt"], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+tee.stdin.write(b"\\n")  # (its answer tells that it has opened the log)
+tee.stdin.flush()
+tee.stdout.read(1)
+os.dup2(tee.stdin.fileno(), 1)
+{}
+os.close(1)
+tee.communicate()
+""",
+}
+PRINTS = "print('setup', flush=True)\n" + LOOP + "    print('step', step, flush=True)"
+
+
+@pytest.mark.parametrize("stop", [Stop(0.3), Stop(0.8, "power cut"), Stop(0.8, takes_disk=True)], ids=str)
+def test_a_new_log_to_which_tee_appends_the_output_of_two_trainings_is_as_alone(jobs, stop):
+    training = jobs(source=PRINTS, shell=REDIRECTIONS["tee"].format("train('a'), train('b')"))
+    training.finish(stop)
+    assert is_as_alone(training)
+
+
+@pytest.mark.parametrize("redirection", REDIRECTIONS)
 @pytest.mark.parametrize("is_shared", [False, True])
-def test_a_log_into_which_a_shell_script_sends_the_output_has_each_line_once(jobs, is_shared):
-    source = "print('setup', flush=True)\n" + LOOP + "    print('step', step, flush=True)"
-    shell = "os.dup2(os.open('log.txt', os.O_WRONLY | os.O_APPEND), 1)\ntrain()"
-    training = jobs(source=source, shell=shell, files={"log.txt": "of an earlier run\n"})
+def test_a_log_into_which_a_shell_script_sends_the_output_has_each_line_once(jobs, redirection, is_shared):
+    shell = REDIRECTIONS[redirection].format("train()")
+    training = jobs(source=PRINTS, shell=shell, files={"log.txt": "of an earlier run\n"})
     training.run(Stop(0.55, "power cut"))
     with (log := training.project / "log.txt").open("a") as file:
         file.write("of another job\n" * is_shared)
     training.finish()
     assert log.read_text().count("of another job") == is_shared
-    assert log.read_text().replace("of another job\n", "") == (training.top / "alone/log.txt").read_text()
+    lines = [line for line in log.read_text().splitlines() if line not in ("of another job", "")]
+    assert lines == [*filter(None, (training.top / "alone/log.txt").read_text().splitlines())]
 
 
 def test_files_that_the_script_lets_other_programs_write_or_updates_in_place_are_as_alone(jobs):

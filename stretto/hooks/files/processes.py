@@ -201,9 +201,10 @@ class CommandProcess:
             self.obstacle = f"{os.path.relpath(lost[0])!r} is lost"
             return
         if self._is_first_rank:
-            self.files.show(left["files"], until=left["time"])
             logger.info(f"training {self.number + 1} of this command had finished, and its files are back")
             os.write(1, left["output"].encode(errors="replace"))
+            self.watch.flush()  # (else a log behind the pipe would get the output twice)
+            self.files.show(left["files"], until=left["time"])
         self.note_training()
         os._exit(0)
 

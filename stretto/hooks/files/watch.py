@@ -24,6 +24,7 @@ from ..shared.saved_files import MAX_SETTINGS_BYTES, checksum_of_source
 from .config import CACHES, SYSTEM_FOLDERS, TRACKERS
 from .journal import Journal, Written
 from .memory_maps import MemoryMaps, find_writable
+from .redirections import Redirection, Redirections
 from .saved_versions import keep_for_saves
 from .undo_log import ARCHIVE, copy_file, detach, link_or_copy, list_open_files, resolve, walk_files
 
@@ -36,7 +37,6 @@ _LOCKS_AND_DATABASES: Final = (".lock", ".db", ".sqlite", ".sqlite3", ".db-journ
 _BESIDE_DATABASE: Final = re.compile(r"-(journal|wal|shm)$")
 _INSTALLED: Final = (os.path.dirname(os.__file__), str(Path(__file__).resolve().parents[2]))
 _FLAGS: Final = ("is_of_training", "is_stream", "is_appended", "is_shared", "is_removed")
-_STANDARD_OUTPUTS: Final = (1, 2)
 _TICK_SECONDS: Final = 0.02
 """The times of files come from a coarse clock."""
 
@@ -69,6 +69,7 @@ class FileWatch:
         self._updated_at: dict[Path, int] = {}
         self.maps = MemoryMaps(journal)
         self._writers = WeakSet[Any]()
+        self._redirections = Redirections(journal.config.stdout)
 
     def install(self) -> None:
         points.AUDIT.set(Feature.JOURNAL, self._on_event)
@@ -76,16 +77,18 @@ class FileWatch:
         points.MEMMAP_WRITE.set(Feature.JOURNAL, self._write_map)
         points.ADD_EVENT.set(Feature.JOURNAL, self._add_event)
         os.register_at_fork(after_in_child=self._after_fork)
-        for descriptor, path in self._list_redirections():
-            self._follow_redirection(sys.stdout if descriptor == 1 else sys.stderr, path)
+        for one in self._list_redirections():
+            self._follow_redirection(one)
 
-    def _follow_redirection(self, file: Any, path: Path) -> None:
+    def _follow_redirection(self, redirection: Redirection) -> None:
         """A file that has lines already may be a log of other jobs too."""
+        path = redirection.path
         size = path.stat().st_size
         self._note(path, is_stream=True, is_new=not size, is_appended=size > 0)
         if size and self.counts(path):
             self._note_end(path)
-            replace_raw_write(file, partial(self._append, path))
+            file = sys.stdout if redirection.descriptor == 1 else sys.stderr
+            replace_raw_write(file, partial(self._append, path, is_piped=redirection.tee is not None))
 
     def _after_fork(self) -> None:
         """A data worker reads samples, and writes caches."""
@@ -308,7 +311,7 @@ class FileWatch:
                 replace_raw_write(file, partial(self._update, path))
         return file
 
-    def _append(self, path: Path, write: Callable[[bytes], int], data: bytes) -> int:
+    def _append(self, path: Path, write: Callable[[bytes], int], data: bytes, *, is_piped: bool = False) -> int:
         """See ``logs.py``. A shared log gets no line of a replay."""
         new = data
         with suppress(Exception), self.paused():  # (Python may flush a file after it has cleared the modules)
@@ -323,7 +326,7 @@ class FileWatch:
                 return len(data)
             lacking = end.add(bytes(data))
             new = lacking if is_shared else data
-            end.size = size + len(new)
+            end.size = max(size, end.size if is_piped else 0) + len(new)  # (tee may not have written all yet)
             journal.log_ends.write(path, end)
         return len(data) - len(new) + write(new)
 
@@ -340,26 +343,22 @@ class FileWatch:
         self._writers.add(writer)
         return proceed(writer, *args, **kwargs)
 
-    def _list_redirections(self) -> list[tuple[int, Path]]:
-        """Return the files into which a shell script sends this process's output."""
-        found = []
-        for descriptor in _STANDARD_OUTPUTS:
-            with suppress(OSError):
-                status = os.fstat(descriptor)
-                if stat.S_ISREG(status.st_mode) and status.st_nlink and status.st_ino != self._config.stdout:
-                    found.append((descriptor, Path(os.readlink(f"/proc/self/fd/{descriptor}"))))
-        return found
+    def _list_redirections(self) -> list[Redirection]:
+        with self.paused():
+            return self._redirections.find()
 
     def flush(self) -> None:
         """Let the disk have all that the script has written."""
-        for _, path in self._list_redirections():
-            self._note(path, is_stream=True, is_of_training=True)
         for file in [*self._writers, sys.stdout, sys.stderr, *self._open_files]:
             # A file may be closed, or is being written.
             with suppress(ValueError, RuntimeError, OSError, AttributeError, TypeError):
                 file.flush()
                 if file in self._open_files and _is_log(file):
                     self._note(self._open_files[file], is_stream=True, is_of_training=True)
+        for one in self._list_redirections():
+            with self.paused():
+                one.wait()
+            self._note(one.path, is_stream=True, is_of_training=True)
         self._note_growth()
 
     def _note_growth(self) -> None:
@@ -374,8 +373,9 @@ class FileWatch:
 
     def go_to_ends(self) -> None:
         """Call it when the open logs have got other contents."""
-        for descriptor, _ in self._list_redirections():
-            os.lseek(descriptor, 0, os.SEEK_END)
+        for one in self._list_redirections():
+            if one.tee is None:
+                os.lseek(one.descriptor, 0, os.SEEK_END)
         for file in list(self._open_files):
             if _is_log(file) and not file.closed:
                 file.seek(0, os.SEEK_END)
