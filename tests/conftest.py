@@ -113,6 +113,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish() -> None:
+    if "support.standin" not in sys.modules and not torch.cuda.is_available():
+        # After torch.compile, a first backward pass would start threads for fake GPUs, and no fork could make one.
+        torch.ones((), requires_grad=True).backward()
     _freeze_objects()
     gc.enable()
 
