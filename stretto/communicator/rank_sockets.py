@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import select
 import socket
-from contextlib import suppress
 from typing import Final
 
 from stretto.communicator.messages import OpenPort
@@ -25,9 +24,17 @@ class RankSocket:
         self._socket.settimeout(None)
         self._carry_out = requests.open_port(request, self._reply)
         self._unread = b""
-        loop.watch(descriptor, select.EPOLLIN, self._read)
+        self._unsent = bytearray()
+        self._is_waiting = False
+        loop.watch(descriptor, select.EPOLLIN, self._on_ready)
 
-    def _read(self, _: int) -> None:
+    def _on_ready(self, events: int) -> None:
+        if events & select.EPOLLOUT:
+            self._write()
+        if events & ~select.EPOLLOUT:
+            self._read()
+
+    def _read(self) -> None:
         try:
             data = self._socket.recv(_READ_BYTES)
         except ConnectionError:
@@ -40,5 +47,19 @@ class RankSocket:
             self._carry_out(decode(line))
 
     def _reply(self, arrived: Arrived) -> None:
-        with suppress(OSError):  # (the rank has ended, which its machine process sees)
-            self._socket.sendall(encode(arrived) + b"\n")
+        self._unsent += encode(arrived) + b"\n"
+        self._write()
+
+    def _write(self) -> None:
+        """A long reply must not wait for a rank that computes, or that sends a long request itself."""
+        was_waiting = self._is_waiting
+        try:
+            del self._unsent[: self._socket.send(self._unsent, socket.MSG_DONTWAIT)]
+        except BlockingIOError:
+            pass
+        except OSError:  # (the rank has ended, which its machine process sees)
+            self._unsent.clear()
+        self._is_waiting = bool(self._unsent)
+        if self._is_waiting != was_waiting and self._socket.fileno() >= 0:
+            events = select.EPOLLIN | (select.EPOLLOUT if self._is_waiting else 0)
+            self._loop.watch(self._socket.fileno(), events, self._on_ready)

@@ -180,6 +180,9 @@ def _install_features(
     loop = PlainLoop(data, is_plain, gather, allows_short=is_forced or settings.has_given_shares)
     check = LossCheck(data, _say, loop, rank.clock.stopped, is_forced=is_forced)
     check.install(rank.backward.unscale)
+    values = loop.filling.values
+    rank.backward.pack_slice = values.pack
+    rank.backward.on_slices = values.after_pass
     accumulation = AccumulatingLoop(rank, data, settings, _say)
     accumulation.install()
     WholeBatch(
@@ -195,7 +198,7 @@ def _install_features(
         watch = VariableWatch(rank, data.controller, variables)
         watch.install()
         LoopPast(
-            rank, data, modules, check.paused, lambda: not accumulation.advances_generator, watch, resumption
+            rank, data, modules, check.paused, lambda: not accumulation.advances_generator, watch, resumption, values
         ).install()
         LastCheckpoint(settings, data.controller).install()
     if resumption is not None:

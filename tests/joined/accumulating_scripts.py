@@ -433,16 +433,18 @@ def reads_in_many_ways():
             PRINTED.append(float(READS[turn](logits).max()))
 
 
-def plateau_of_training_loss():
+def plateau_of_training_metric():
+    """It computes the metric after its backward passes, so each machine has an estimate."""
     MODELS.append(model := Model())
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=0, factor=0.9)
     for _ in range(STEPS):
         for x, y in draw(), draw():
-            (loss := criterion(model(x), y)).backward()
+            criterion(outputs := model(x), y).backward()
+        metric = outputs.detach().abs().mean().item()
         optimizer.step()
         optimizer.zero_grad()
-        plateau.step(loss.item())
+        plateau.step(metric)
         PRINTED.append(optimizer.param_groups[0]["lr"])
 
 

@@ -17,9 +17,9 @@ MACHINE = sys.argv[2]
 BATCH = 64
 
 
-def set_up(*layers):
+def set_up(*layers, width=1):
     torch.manual_seed(0)
-    model = nn.Sequential(nn.Linear(8, 8), *layers, nn.Tanh(), nn.Linear(8, 1))
+    model = nn.Sequential(nn.Linear(8, 8), *layers, nn.Tanh(), nn.Linear(8, width))
     return model, torch.optim.SGD(model.parameters(), 0.05), DataLoader(torch.randn(40 * BATCH, 8), BATCH, True)
 
 
@@ -76,8 +76,9 @@ def ends_inside_epoch(saves=True):
     sys.kept_model = model  # (as a global variable would be)
 
 
-def decides_by(what, has_batch_norm=False):
-    model, optimizer, loader = set_up(*[nn.BatchNorm1d(8)] * has_batch_norm)
+def decides_by(what, has_batch_norm=False, width=1):
+    """Outputs of a large ``width`` do not travel, so that each machine reads the losses of its own slice."""
+    model, optimizer, loader = set_up(*[nn.BatchNorm1d(8)] * has_batch_norm, width=width)
     seen = 0
     for step, x in enumerate(loader):
         seen += len(x)

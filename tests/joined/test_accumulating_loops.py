@@ -116,8 +116,8 @@ def test_a_loop_that_trains_by_what_differs_among_machines_withdraws_the_claim(j
     assert WARNING in said and reason in said and CLAIM not in said
 
 
-def test_a_scheduler_that_follows_the_training_loss_gets_one_value_and_withdraws_the_claim(join):
-    ended = join("plateau_of_training_loss", *EXACT, file=FILE)
+def test_a_scheduler_that_follows_an_estimated_metric_gets_one_value_and_withdraws_the_claim(join):
+    ended = join("plateau_of_training_metric", *EXACT, file=FILE)
     assert "It gets their mean" in ended.said and CLAIM not in ended.said
     assert ended.saved(0)["printed"] == ended.saved(1)["printed"] and ended.saved(0)["printed"][-1] < 0.1
 

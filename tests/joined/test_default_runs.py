@@ -64,7 +64,7 @@ def test_a_loop_that_only_exits_inside_an_epoch_ends_with_one_model(run):
 
 @pytest.mark.parametrize("has_batch_norm", [False, True])
 def test_a_loop_that_decides_by_its_slices_is_told_so_and_gets_no_claim(run, has_batch_norm):
-    said = run("decides_by", what="losses", has_batch_norm=has_batch_norm).said
+    said = run("decides_by", what="losses", has_batch_norm=has_batch_norm, width=5000).said
     assert "will not be that of one machine: the scripts chose different factors" in said and CLAIM not in said
 
 

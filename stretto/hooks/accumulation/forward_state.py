@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
 from typing import Final
 
 from ..calls.parking import Parking
@@ -16,6 +17,14 @@ from .randomness import DrawCounts
 
 _PATIENCE: Final = 16
 """A cache may grow, or a script may look at its outputs, in a few micro-batches."""
+
+
+@dataclass
+class NumberHistory:
+    """By their keys, the ``means`` of the last step's numbers, and the ``errors`` that the loop has yet to get."""
+
+    means: dict[int, float] = field(default_factory=dict)
+    errors: dict[int, float] = field(default_factory=dict)
 
 
 class ForwardState:
@@ -37,6 +46,7 @@ class ForwardState:
         self._has_explained = False
         self.seeded = seeded
         self.examples = Examples()
+        self.numbers = NumberHistory()
         self.draws = DrawCounts()
         self.parking = Parking()
         self.is_busy = False

@@ -65,6 +65,7 @@ class AccumulatingLoop:
         points.SCALER_STEP.set(Feature.MICRO_BATCHES, self._sum_first)
         points.BEFORE_UPDATE.set(Feature.MICRO_BATCHES, self._before_update)
         points.STEP_END.set(Feature.MICRO_BATCHES, self._on_step)
+        points.TENSOR_USE.set(Feature.MICRO_BATCHES, self._on_use)
         points.BEFORE_FIRST_SYNC.set(Feature.MICRO_BATCHES, self._judge)
 
     @property
@@ -169,7 +170,10 @@ class AccumulatingLoop:
 
     def _share_pass(self, proceed: Function, loss: Tensor) -> None:
         self._reads.stop()
-        current = self._sum = self._sum or OpenSum(self._rank, self._controller, self._dealt, proceed, self._rehearsal)
+        if self._sum is None:
+            history = self._state.numbers
+            self._sum = OpenSum(self._rank, self._controller, self._dealt, proceed, self._rehearsal, history)
+        current = self._sum
         is_skipped = current.skips_next
         batch = None if current.plan is None else self._forwards.on_backward(loss, is_skipped=is_skipped)
         if is_skipped:
@@ -205,6 +209,10 @@ class AccumulatingLoop:
         return {type(p.grad) for p in parameters_of(self._rank.optimizers) if p.grad is not None} == {Tensor}
 
     # The sum
+
+    def _on_use(self, name: str, arguments: Any) -> None:
+        if self._sum is not None:
+            self._sum.numbers.on_use(name, arguments)
 
     def _sum_first(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
         """A ``GradScaler`` reads its scale before the gradients, and the all-reduce may give it another one."""

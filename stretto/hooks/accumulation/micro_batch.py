@@ -27,6 +27,7 @@ from ..shared.unrecorded import unrecorded
 from .examples import estimate, imitate, keep_number, make_template, scale
 from .forward_state import ForwardState
 from .frozen.promises import disguised, fulfill
+from .numbers import Numbers
 from .randomness import drawing_from
 from .takeover import RecordedPass
 from .tape import Entry, Tape
@@ -83,6 +84,7 @@ class MicroBatch:
         self.has_backward = False
         self.is_inspected = False
         self.inputs = 0.0
+        self._numbers = Numbers()
 
     @cached_property
     def _randomness(self) -> SeededGenerators:
@@ -213,6 +215,7 @@ class MicroBatch:
                 result = produced = _separate(result, call.leaves)
             tensors = list(filter(is_plain, leaves(produced)))
             outputs = Outputs(sizes, produced, keep_number)
+            entry.examples = outputs.tensors
             lesson = partial(self._state.examples.learn, entry.key, outputs, is_pure=bool(entry.is_pure))
         self._note_results(entry, tensors)
         with released(tensors):
@@ -277,10 +280,12 @@ class MicroBatch:
                 self._slots.append(Slot(x))
                 track(x, self, self._slots[-1])
             slot = slot_of(x)
-            slot.key = hash((entry.key, number))
+            slot.key = entry.find_key(number)
             slot.lineage = entry.lineage
             slot.may_estimate = slot.requires_grad or (not entry.call.is_module and may_estimate)
             entry.outputs.append(slot)
+        if not self.has_backward:
+            self._numbers.add(entry)
         if self._tape is not None:
             self._tape.entries.append(entry)
 
@@ -335,8 +340,10 @@ class MicroBatch:
         self.has_backward = True
         if is_tracked and self._tape is not None:
             self._recorded = self._record(self._tape, loss)
+        self._numbers.tape = None if self._tape is None else Tape(self._tape.entries)
+        self._numbers.of_loss = ancestors
         if self._tape is not None and self.is_deferred:
-            for slot, value in self._tape.estimate(ancestors).items():
+            for slot, value in self._numbers.estimate(self._state.numbers.means).items():
                 _settle(slot, value)
         else:
             self._release_numbers(self._slots)
@@ -352,6 +359,11 @@ class MicroBatch:
         """Return its forward pass once, so that the inputs live no longer than the caller needs them."""
         recorded, self._recorded = self._recorded, None
         return recorded
+
+    def take_numbers(self) -> Numbers:
+        """Return them once, for the same reason."""
+        numbers, self._numbers = self._numbers, Numbers()
+        return numbers
 
     def end(self) -> None:
         """Call it when the next micro-batch begins."""

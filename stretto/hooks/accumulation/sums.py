@@ -15,7 +15,9 @@ from ..script.gradients.parameters import are_zero, parameters_of
 from ..script.rank import Rank
 from ..shared.reasons import Cause, because
 from ..step.controller import StepController
+from .forward_state import NumberHistory
 from .micro_batch import MicroBatch
+from .numbers import StepNumbers
 from .takeover import RecordedPass, Rehearsal, replacing_last
 
 
@@ -27,7 +29,13 @@ class OpenSum:
     """
 
     def __init__(
-        self, rank: Rank, controller: StepController, expected: int | None, backward: Function, rehearsal: Rehearsal
+        self,
+        rank: Rank,
+        controller: StepController,
+        expected: int | None,
+        backward: Function,
+        rehearsal: Rehearsal,
+        history: NumberHistory,
     ) -> None:
         self._rehearsal = rehearsal
         self._backward = backward
@@ -42,6 +50,7 @@ class OpenSum:
         self._earlier = [] if expected is None else _take_gradients(self._parameters)
         self.plan = None if expected is None else controller.begin_passes(expected)
         self.passes = 0
+        self.numbers = StepNumbers(history)
 
     @property
     def is_full(self) -> bool:
@@ -60,6 +69,7 @@ class OpenSum:
         self._trained.add(tuple(p.requires_grad for p in self._parameters))
         self._inputs.append(0.0 if batch is None else batch.inputs)
         self._recorded.append(recorded := None if batch is None else batch.take_recorded())
+        self.numbers.add(None if batch is None else batch.take_numbers(), is_own=not self.skips_next)
         if self.skips_next:
             self._skipped[self.passes] = recorded
         else:
@@ -77,7 +87,10 @@ class OpenSum:
             self._rehearsal.on_step(self._recorded)
         with self._unfrozen():
             inputs = tuple(self._inputs) if any(self._inputs) else ()
-            self._rank.gradients.complete(compute=self._take_over if self._can_recompute() else None, inputs=inputs)
+            compute = self._take_over if self._can_recompute() else None
+            self._rank.gradients.complete(compute=compute, inputs=inputs, attach=self.numbers.pack)
+            if self.is_full:  # (otherwise the loop has read the last numbers too)
+                self.numbers.correct(self._rank.gradients.attachments)
             if len(self._skipped) == self.passes and all(p.grad is None for p in self._parameters):
                 self._fill_with_zeros()
         with torch.no_grad():

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from typing import NamedTuple
 
 from torch import Tensor, nn
 
@@ -44,6 +45,10 @@ class Entry:
         """Whether the script has left its arguments as they were."""
         return all(is_unchanged() for is_unchanged in self._watches)
 
+    def find_key(self, number: int) -> int:
+        """Return that of one of its outputs."""
+        return hash((self.key, number))
+
     def run(self, values: dict[Slot, Tensor]) -> None:
         """Make the call, and add its results to ``values``."""
         assert self._parking is not None
@@ -62,6 +67,14 @@ class Entry:
                 "micro-batches, so the machines cannot skip each other's; add --divide epochs"
             )
         values.update(zip(self.outputs, tensors, strict=True))
+
+
+class Estimates(NamedTuple):
+    """The numbers of a micro-batch. Those that were ``estimated``, or ``used`` in arithmetic, have keys."""
+
+    values: dict[Slot, Tensor]
+    estimated: dict[int, Slot]
+    used: set[int]
 
 
 class Tape:
@@ -122,19 +135,24 @@ class Tape:
                 if last_uses[slot] is entry and slot not in wanted:
                     values.pop(slot, None)
 
-    def estimate(self, of_loss: Collection[Lineage]) -> dict[Slot, Tensor]:
+    def estimate(self, of_loss: Collection[Lineage], known: Mapping[int, Tensor]) -> Estimates:
         """Return values for the single numbers.
 
-        The loss, its terms, and whatever reduces a larger tensor get their latest computed value. The script's
-        arithmetic on those, such as a running sum, is carried out.
+        The loss, its terms, and whatever reduces a larger tensor get their ``known`` value, or else their latest
+        computed one. The script's arithmetic on those, such as a running sum, is carried out.
         """
         values = self._copy_sums()
+        found = Estimates(values, {}, set())
+        keys: dict[Slot, int] = {}
         for entry in self.entries:
             if not entry.call.is_module and entry.lineage not in of_loss and all(x in values for x in entry.inputs):
                 entry.run(values)
+                found.used.update(keys[slot] for slot in entry.inputs if slot in keys)
                 continue
-            for slot, example in zip(entry.outputs, entry.examples, strict=True):
+            for number, (slot, example) in enumerate(zip(entry.outputs, entry.examples, strict=True)):
                 values.pop(slot, None)
                 if not example.shape and slot.may_estimate:
-                    values[slot] = estimate(example)
-        return values
+                    keys[slot] = key = entry.find_key(number)
+                    found.estimated[key] = slot
+                    values[slot] = estimate(example._replace(values=known.get(key, example.values)))
+        return found

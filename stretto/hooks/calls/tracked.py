@@ -110,6 +110,16 @@ class Slot:
         x = self._tensor()
         return x if type(x) is Tracked and slot_of(x) is self else None
 
+    @property
+    def original(self) -> Tensor | None:
+        """The same, also after its release."""
+        return self._tensor()
+
+    def write(self, value: Tensor) -> None:
+        """Change the number that the script has got, if it still has that."""
+        if type(x := self._tensor()) is Tensor:
+            x.data.copy_(value)
+
 
 def track(x: Tensor, owner: Owner, slot: Slot) -> None:
     vars(x)[_ORIGIN] = (owner, slot)

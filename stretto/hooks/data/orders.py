@@ -104,6 +104,8 @@ class Order:
     """The indices of the latest batches, by their numbers."""
     filled: dict[int, int] = field(default_factory=dict)
     """By its number, the size to which a slice is filled."""
+    starts: dict[int, int] = field(default_factory=dict)
+    """By its number, where such a slice begins in its batch."""
     withheld: list[Any] | None = None
     """What other machines get instead of this one, until the pass shows that it trains."""
 

@@ -146,6 +146,11 @@ class Slices:
         """Return the same, but with the repeated samples of a filled slice."""
         return current.order.filled.get(current.discarded + current.drawn - 1) or self.count_indices(current)
 
+    def find_own_rows(self, current: Pass) -> range:
+        """Return the places in its batch of the samples of that filled slice. One that does not count has none."""
+        start = current.order.starts[current.discarded + current.drawn - 1]
+        return range(start, start + (self.count_indices(current) if self.latest else 0))
+
     def receive(self, batch: Any) -> Any:
         """Return what the script gets of a batch that a loader has loaded."""
         if not isinstance(batch, (Substitute, FilledSlice)):
@@ -226,6 +231,7 @@ class Slices:
         order.sizes.append(len(indices := batch[own.start : own.stop]))
         if fills is not None and len(indices) < len(batch):
             order.filled[place.number] = len(batch)
+            order.starts[place.number] = own.start
             found = self._add_whole(indices, batch, place)
             found.fill = partial(fills[source], len(indices), len(batch))
             return found

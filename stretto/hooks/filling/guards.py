@@ -50,6 +50,7 @@ class Guards:
         fraction: this machine's part of the batch.
         gather: returns the texts of all machines at a place.
         on_overruled: called if the machines have differed, with whether a value that is not finite was the cause.
+        is_whole: returns whether a tensor has the value of the whole batch already.
     """
 
     def __init__(
@@ -58,7 +59,9 @@ class Guards:
         fraction: float,
         gather: Callable[[str, str], list[str]],
         on_overruled: Callable[[bool], None],
+        is_whole: Callable[[Tensor], bool],
     ) -> None:
+        self._is_whole = is_whole
         self._usual = usual
         self._fraction = fraction
         self._gather = gather
@@ -76,6 +79,8 @@ class Guards:
         x = args[0]
         key = self._reads.identify(result)
         examined, self._examined = self._examined, []
+        if self._is_whole(x):
+            return result
         is_untested = not self._usual and self._mean is None  # as after a warm-up
         if isinstance(result, bool) and examined and (key in self._usual or (is_untested and _is_loss(examined[0]))):
             is_broken = not all(one.isfinite().all() for one in examined) and has_tokens()

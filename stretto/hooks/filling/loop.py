@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from threading import get_ident
 from typing import Any
 from weakref import WeakValueDictionary
@@ -23,6 +24,7 @@ from .guards import Guards
 from .layouts import CallLayout, LoopLayout, fill_up, fits, has_rows, list_rows, map_rows
 from .operations import LoopOperations
 from .rows import Fill
+from .whole_values import WholeValues
 
 
 class FilledBatch:
@@ -59,7 +61,8 @@ class Filling:
         is_loading: whether a loader runs, in place of the loop.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, values: WholeValues) -> None:
+        self.values = values
         self.layout = LoopLayout()
         self.has_masks = False
         self.observe: Function | None = None
@@ -72,7 +75,7 @@ class Filling:
         points.NEXT_BATCH.set(Feature.FILLING, self._load)
         points.BEFORE_UPDATE.set(Feature.FILLING, self.pause)
         points.AFTER_SYNC.set(Feature.FILLING, self.await_noise)
-        points.EPOCH_END.set(Feature.FILLING, self.end)
+        points.EPOCH_END.set(Feature.FILLING, self._end_pass)
 
     def begin(self, fill: Fill, current: Pass | None = None, guards: Guards | None = None) -> None:
         self.end()
@@ -91,6 +94,24 @@ class Filling:
     def end(self) -> None:
         self.pause()
         self.batch = None
+
+    def _end_pass(self) -> None:
+        self.end()
+        self.values.end_batch(is_last=True)
+
+    @contextmanager
+    def taking_over(self, whole_batch: Any) -> Iterator[None]:
+        """Inside, the loop's calls are repeated on this batch, whose outputs the other machines then get."""
+        with self.repeating(None), self.values.taking_over(whole_batch) as add_outputs:
+
+            def observe(proceed: Function, module: nn.Module, args: Any, kwargs: Any) -> Any:
+                result = proceed(module, *args, **kwargs)
+                if known := self.layout.calls.get(module):
+                    add_outputs(type(module).__name__, [one.result for one in known], result)
+                return result
+
+            self.observe = observe
+            yield
 
     @contextmanager
     def repeating(self, fill: Fill | None) -> Iterator[None]:
@@ -122,10 +143,13 @@ class Filling:
 
     def _on_module(self, proceed: Function, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         if self.batch is not None and self.batch.is_left:
-            self.end()
-        is_wanted = (self.batch or self.observe) and not self.is_loading and has_parameters(module)
-        if not is_wanted or is_in_backward() or is_transforming():
+            self._end_pass()
+        if not (self.batch or self.observe) or self.is_loading or is_in_backward() or is_transforming():
             return proceed(module, *args, **kwargs)
+        if not has_parameters(module):  # A loss or a metric is a part of the loop.
+            call = partial(proceed, module)
+            is_of_loop = self.batch is not None and self.batch.of_pass is not None
+            return self.values.call(call, "module", args, kwargs) if is_of_loop else call(*args, **kwargs)
         self._inputs.update({id(x): x for x in list_tensors((args, kwargs))})
         if (batch := self.batch) is None:
             assert self.observe is not None
@@ -147,10 +171,15 @@ class Filling:
             for one in known:
                 if one.arguments == layout.arguments and fits(one.result, result, fill.own):
                     batch.has_cut = True
-                    return fill_up(one.result, *fill, result)
+                    filled = fill_up(one.result, *fill, result)
+                    if batch.of_pass is not None:
+                        self.values.on_outputs(type(module).__name__, one.result, result, filled)
+                    return filled
             del result
 
         result = call(arguments)
+        if batch.of_pass is not None:
+            self.values.on_unseen_results(result, arguments)
         if all(has_rows(one.arguments) for one in known):
             for x in list_tensors(result):
                 if x.grad_fn is not None:

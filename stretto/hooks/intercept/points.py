@@ -102,6 +102,8 @@ FIRST_UPDATE = Event(order=[Feature.VARIABLES, Feature.FIRST_STEPS, Feature.RESU
 BEFORE_CLOSURE = Event(order=[Feature.RECORDING])  # Follows if the step has a closure.
 # The loop has passed floats to a function of its weights.
 WEIGHT_FACTORS = Event(order=[Feature.FIRST_STEPS])
+# The loop has called a function of PyTorch, or has read a tensor.
+TENSOR_USE = Event(order=[Feature.MICRO_BATCHES])
 STEP_END = Event(
     order=[
         Feature.LOSS_WEIGHTS,

@@ -136,6 +136,7 @@ class LossCheck:
         self._watcher.update()
 
     def after_fork(self) -> None:
+        self._loop.filling.values.drop()
         self._loop.end_batch()
         self._watcher.trace = None
         self._thread = None
@@ -151,7 +152,7 @@ class LossCheck:
         if self._is_needed and not isinstance(content, LazyBatch):
             self._follow_batch(current, content, fill)
         if fill.own < fill.size and is_in_loop:
-            self._loop.on_filled_batch(current, fill, self._findings, self._weighing.doubt)
+            self._loop.on_filled_batch(current, content, fill, self._findings, self._weighing.doubt)
 
     def _follow_batch(self, current: Pass, content: object, fill: Fill) -> None:
         batch = self._batches.add(current.source, content, fill, self._slices.latest)

@@ -44,8 +44,9 @@ class Findings:
         self.new_data: set[object] | None = None
 
     @property
-    def has_several_passes(self) -> bool:
-        return len(self._losses) > 1
+    def passes(self) -> int:
+        """The backward passes of a batch."""
+        return max(1, len(self._losses))
 
     @property
     def has_inner_terms(self) -> bool:

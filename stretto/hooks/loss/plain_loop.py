@@ -17,6 +17,7 @@ from ..filling.guards import Guards
 from ..filling.layouts import fill_up
 from ..filling.loop import Filling
 from ..filling.rows import Fill
+from ..filling.whole_values import WholeValues
 from ..intercept import points
 from ..intercept.patch import Function
 from ..shared.features import Feature
@@ -55,7 +56,7 @@ class PlainLoop:
         self._misfits: set[str] = set()
         self._allows_short = allows_short
         self.is_plain = is_plain
-        self.filling = Filling()
+        self.filling = Filling(WholeValues(gather))
         self.test = LoopTest(data, self.filling, allows_short=allows_short)
 
     def is_filled(self, findings: Findings) -> bool:
@@ -72,22 +73,27 @@ class PlainLoop:
         controller = self._controller
         return controller.all_reduce.is_needed and controller.syncs.has_synced and count_ranks() == 1
 
-    def on_filled_batch(self, current: Pass, fill: Fill, findings: Findings, doubt: Callable[[str], None]) -> None:
+    def on_filled_batch(
+        self, current: Pass, content: object, fill: Fill, findings: Findings, doubt: Callable[[str], None]
+    ) -> None:
         def on_overruled(is_not_finite: bool) -> None:
             if not is_not_finite or (findings.has_masks and findings.has_inner_terms):  # (it may have had no token)
                 doubt("its loop decides by a value that has differed among the slices of a batch")
 
         findings.has_filled = True
-        usual = self.filling.layout.guards
-        guards = (
-            Guards(usual, self._slices.latest or 0.0, self._gather, on_overruled)
-            if self._can_gather and not self._controller.orders.has_whole_steps
-            else None
-        )
+        layout = self.filling.layout
+        values = self.filling.values
+        guards = None
+        if self._can_gather and not self._controller.orders.has_whole_steps:
+            guards = Guards(layout.guards, self._slices.latest or 0.0, self._gather, on_overruled, values.is_whole)
+            own = self._slices.find_own_rows(current)
+            rows = layout.batches.get(current.source, False)
+            values.begin_batch(rows, content, fill, own, findings.passes, has_masks=findings.has_masks)
         self.filling.begin(fill, current, guards)
 
     def end_batch(self) -> None:
         self.filling.end()
+        self.filling.values.end_batch(is_last=False)
         self.test.end_batch()
 
     def needs_test(self, current: Pass, findings: Findings) -> bool:

@@ -68,7 +68,7 @@ class Weighing:
         if controller.training.recipe.micro_batches > 1 or count_ranks() > 1:
             return False
         if controller.work.plan is not None:
-            return not findings.has_several_passes
+            return findings.passes == 1
         if not controller.training.runs_whole_loop:  # (there, every all-reduce is postponed)
             self._has_accumulated |= controller.all_reduce.is_accumulating
         return not self._has_accumulated

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 
 from ..data.passes import Pass
 from ..data.rank_data import RankData
+from ..filling.whole_values import WholeValues
 from ..intercept import points
 from ..intercept.patch import Function
 from ..intercept.tensors import force_eager
@@ -74,6 +75,7 @@ class LoopPast(Past):
         may_skip: Callable[[], bool],
         watch: VariableWatch,
         resumption: Resumption | None,
+        whole: WholeValues,
     ) -> None:
         self._resumption = resumption
         self._rank = rank
@@ -87,8 +89,11 @@ class LoopPast(Past):
         self._recorder = Recorder()
         self._replay = Replay(self._verdict)
         self._own = own = OwnTensors(mode, rank, data.controller, modules, watch.variables)
-        self._reads = Reads(mode, self._recorder, self._replay, self._verdict, own.kept)
-        own.operations.call = WeightReads(mode, self._recorder, self._replay, self._verdict, own.kept).call
+        whole.sees_loop = lambda: mode.thread == get_ident() and not mode.replays
+        self._reads = Reads(mode, self._recorder, self._replay, self._verdict, own.kept, whole)
+        own.operations.call = WeightReads(mode, self._recorder, self._replay, self._verdict, own.kept, whole.call).call
+        own.values.find_whole = whole.find_whole
+        own.operations.on_unseen_results = whole.on_unseen_results
         self._saves = SavedModels(mode, self._recorder, self._replay, self._verdict, rank.wait_for_checkpoints)
         may_mark = SKIPPING not in data.shortcuts.disabled
         results = None

@@ -53,9 +53,9 @@ class OwnTensors:
         variables.is_of_model = self.kept.is_of_model
         variables.is_written = self.kept.is_written
         self.former = FormerNames()
-        self._values = KeptValues(self.kept, self._list_covered, controller.training)
+        self.values = KeptValues(self.kept, self._list_covered, controller.training)
         self.gradients = GradientState(rank)
-        self._state = LoopState(rank, variables, self._values, self.gradients)
+        self._state = LoopState(rank, variables, self.values, self.gradients)
         self.awaited: Received | None = None
         self._has_adopted = False
         self._intervals = 0
@@ -69,7 +69,7 @@ class OwnTensors:
 
     @property
     def lacks_room(self) -> bool:
-        return self._values.lacks_room
+        return self.values.lacks_room
 
     @unrecorded
     def _list_model(self) -> set[int]:
@@ -149,11 +149,11 @@ class OwnTensors:
     def list_copies(self) -> dict[str, Tensor]:
         """Return the loop's copies and averages of its weights, by name."""
         with without_subclasses():
-            return self._values.list_from_weights() | self.former.list_copies()
+            return self.values.list_from_weights() | self.former.list_copies()
 
     def trust(self, restored: list[Tensor]) -> None:
         with without_subclasses():
-            self._values.trust(restored)
+            self.values.trust(restored)
 
     # The restart
 
@@ -191,7 +191,7 @@ class OwnTensors:
         self._modules.survey_buffers()
         if self._has_adopted:
             self._adopt_scalers()
-        if not self._values.end_replay(WEIGHTS | OUTPUTS if self._has_adopted else WEIGHTS):
+        if not self.values.end_replay(WEIGHTS | OUTPUTS if self._has_adopted else WEIGHTS):
             self._rank.verdict.fail(LOST_TENSOR)
         if self._has_adopted:
             self.threads.end_replay()

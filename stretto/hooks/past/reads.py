@@ -11,6 +11,8 @@ import torch
 from torch import Tensor, nn
 
 from ..calls.tracked import Tracked
+from ..filling.whole_values import WholeValues
+from ..intercept import points
 from ..intercept.tensors import intercept_method
 from ..script.history.verdict import TOO_LARGE, Verdict
 from ..shared.torch_internals import (
@@ -38,7 +40,10 @@ _PLAIN: Final = (Tensor, nn.Parameter, StandIn, Tracked)
 class Reads:
     """The handlers of ``item()`` and its kin."""
 
-    def __init__(self, mode: Mode, recorder: Recorder, replay: Replay, verdict: Verdict, kept: KeptTensors) -> None:
+    def __init__(
+        self, mode: Mode, recorder: Recorder, replay: Replay, verdict: Verdict, kept: KeptTensors, whole: WholeValues
+    ) -> None:
+        self._whole = whole
         self._mode = mode
         self._recorder = recorder
         self._replay = replay
@@ -62,9 +67,12 @@ class Reads:
     def _read(self, name: str, original: Callable[..., Any], x: Tensor, /, *args: Any, **kwargs: Any) -> Any:
         if name in _TO_TEXT and not _is_number(x):
             return original(x, *args, **kwargs)
+        points.TENSOR_USE.fire(name, x)
         kind = _find_kind(name, x)
         if self._mode.replays:
             return original(self._recall(kind, x), *args, **kwargs)
+        if name != "__repr__":  # (that shows the graph too)
+            x = self._whole.read(x)
         try:
             result = original(x, *args, **kwargs)
         except Exception:  # (NumPy tries several methods in turn)
@@ -138,7 +146,10 @@ class Reads:
             x = local_tensor(x)
             x = None if type(x) is Tensor and self._kept.is_trained(x) else x
         if not self._mode.replays:
-            self._record(kind, None if type(x) is Tracked else x)
+            if x is not None and (later := self._whole.copy_later(x)) is not None:
+                self._recorder.add(kind, later, is_copy=True)
+            else:
+                self._record(kind, None if type(x) is Tracked else x)
             if type(x) is Tensor and self._recorder.keeps_numbers:
                 self._kept.trust(x)
         elif (value := self._replay.take(kind)) is not None and type(x) in (Tensor, StandIn):

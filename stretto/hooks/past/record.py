@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from ..messages.leader import MAX_RECORD_BYTES, RecordPiece
-from ..shared.dtypes import to_bytes
+from ..shared.dtypes import from_json, to_json
 
 Interval: TypeAlias = dict[str, list[Any]]
 
@@ -66,13 +66,17 @@ class Recorder:
     def is_interval_full(self) -> bool:
         return self._reads > _MAX_READS
 
-    def add(self, kind: str, value: object) -> None:
-        """Add a number, a text or a tensor. None stands for a value that is not known."""
+    def add(self, kind: str, value: object, *, is_copy: bool = False) -> None:
+        """Add a number, a text or a tensor. None stands for a value that is not known.
+
+        A tensor that ``is_copy`` counts with the value that it has at the next sync point.
+        """
         self._reads += 1
         if self.is_interval_full:
             self._current[IS_INCOMPLETE] = []
         else:
-            self._current.setdefault(kind, []).append(self._copy(value) if isinstance(value, Tensor) else value)
+            kept = self._copy(value) if isinstance(value, Tensor) and not is_copy else value
+            self._current.setdefault(kind, []).append(kept)
 
     def _copy(self, x: Tensor) -> Tensor | float | None:
         if x.is_cpu and not (x.ndim or x.is_complex()):
@@ -138,8 +142,7 @@ def _encode_tensors(values: list[Any]) -> dict[int, Any]:
     numbers = defaultdict[object, list[Tensor]](list)
     for x in (value for value in values if isinstance(value, Tensor)):
         if x.ndim or x.is_complex():
-            data = base64.b64encode(to_bytes(x)).decode()
-            encoded[id(x)] = [str(x.dtype).removeprefix("torch."), list(x.shape), data]
+            encoded[id(x)] = to_json(x)
         else:
             numbers[x.device, x.dtype].append(x)
     for alike in numbers.values():
@@ -151,7 +154,4 @@ def to_tensor(value: Any, like: Tensor) -> Tensor:
     """Return a recorded value on the CPU. A single number gets the form of the tensor that the script reads."""
     if not isinstance(value, list):
         return torch.full([1] * like.ndim, value, dtype=like.dtype, device="cpu")
-    name, shape, data = value
-    if not data:
-        return torch.empty(shape, dtype=getattr(torch, name), device="cpu")
-    return torch.frombuffer(bytearray(base64.b64decode(data)), dtype=getattr(torch, name)).view(shape)
+    return from_json(value)

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from ..calls.trees import list_tensors, map_leaves
+from ..intercept.patch import Function
 from ..script.history.verdict import TOO_LARGE, UNSEEN_READ, Verdict
 from ..shared.torch_internals import is_transforming, without_subclasses
 from ..shared.unrecorded import unrecorded
@@ -31,9 +32,12 @@ _NAMES: Final = frozenset((*_COMPARING, *_GROUPING, *_OF_NONZERO, *_OF_ONE_MASK,
 
 
 class WeightReads:
-    """Makes the loop's calls of PyTorch."""
+    """Follows the loop's calls of PyTorch. ``make_call`` makes one, given its function, its name and its arguments."""
 
-    def __init__(self, mode: Mode, recorder: Recorder, replay: Replay, verdict: Verdict, kept: KeptTensors) -> None:
+    def __init__(
+        self, mode: Mode, recorder: Recorder, replay: Replay, verdict: Verdict, kept: KeptTensors, make_call: Function
+    ) -> None:
+        self._make_call = make_call
         self._mode = mode
         self._recorder = recorder
         self._replay = replay
@@ -42,16 +46,16 @@ class WeightReads:
 
     def call(self, func: Any, name: str, args: Any, kwargs: Any) -> Any:
         if name not in _NAMES or not self._mode.is_in_loop or is_transforming():
-            return func(*args, **kwargs)
+            return self._make_call(func, name, args, kwargs)
         if name in _COMPARING or name in _GROUPING:
-            return self._check_result(name, func(*args, **kwargs), list_tensors((args, kwargs)))
+            return self._check_result(name, self._make_call(func, name, args, kwargs), list_tensors((args, kwargs)))
         with without_subclasses():
             masks = {id(x): self._follow_mask(x) for x in _list_masks(name, args, kwargs) if self._is_of_weights([x])}
             if name != "sum":
                 mark([x for x in _list_masks(name, args, kwargs) if self._is_invented([x])])
         if masks and self._mode.replays:
             args, kwargs = map_leaves(lambda x: masks.get(id(x), x), (args, kwargs))
-        return func(*args, **kwargs)
+        return self._make_call(func, name, args, kwargs)
 
     def _is_of_weights(self, tensors: list[Tensor]) -> bool:
         """What follows from outputs or batches is left to the stand-ins."""

@@ -288,9 +288,10 @@ class Rank:
             self.gradients.complete()
             return
         scale = self._controller.work.loss_scale(slices.latest)
-        loss = self.gradients.complete(own * scale if scale else 0.0)
+        loss = self.gradients.complete(own * scale if scale else 0.0, attach=self.backward.pack_slice)
         if self._controller.all_reduce.is_needed and count_ranks() == 1 and slices.verdict.keeps_loss:
             self.backward.replace_loss(float(loss))
+        self.backward.end_slice(self.gradients.attachments)
 
     # optimizer.step()
 

@@ -163,6 +163,7 @@ def before_each_compilation(callback: Callable[[], None]) -> None:
 
 
 without_subclasses: Final = torch._C.DisableTorchFunctionSubclass
+without_functions: Final = torch._C.DisableTorchFunction
 """A context in which the ``__torch_function__`` of tensors is ignored."""
 
 
@@ -350,6 +351,16 @@ def name_operation(operation: Any) -> str:
 def is_mutating(operation: Any) -> bool:
     """Return whether an ATen operation returns an argument that it has written."""
     return any(one.alias_info is not None and one.alias_info.is_write for one in operation._schema.returns)
+
+
+def list_written(operation: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> list[Tensor]:
+    """Return the arguments of an ATen operation that it writes."""
+    if not operation._schema.is_mutable:
+        return []
+    places = enumerate(operation._schema.arguments)
+    written = [(place, one.name) for place, one in places if one.alias_info is not None and one.alias_info.is_write]
+    found = tree_leaves([args[place] if place < len(args) else kwargs.get(name) for place, name in written])
+    return [x for x in found if isinstance(x, Tensor)]
 
 
 def find_base(x: Tensor) -> Tensor:

@@ -111,9 +111,9 @@ class WholeBatch:
             suppress(Exception),
         ):
             follows_sizes = next(x for x in (False, True) if self._reproduces(forward, own, gradients, follows_sizes=x))
-            whole = list_inputs(self._data.load_whole_batch(own.of_pass))
-            placed = copy_inputs(whole, list_devices(own.inputs))
-            with forward.isolated(), self._filling.repeating(None):
+            whole = self._data.load_whole_batch(own.of_pass)
+            placed = copy_inputs(list_inputs(whole), list_devices(own.inputs))
+            with forward.isolated(), self._filling.taking_over(whole):
                 if (loss := forward.run(placed, follows_sizes=follows_sizes)).isfinite():
                     gradients.update(self._take_gradients(loss))
                     return loss.item()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -13,10 +14,17 @@ from ...shared.parts import local_part
 
 
 class BackwardPasses:
-    """The count of a rank's backward passes, with the latest loss and its ``GradScaler``."""
+    """The count of a rank's backward passes, with the latest loss and its ``GradScaler``.
+
+    Attributes:
+        pack_slice: returns what travels with the gradients of a filled slice.
+        on_slices: gets that of all machines, and the script's loss.
+    """
 
     def __init__(self) -> None:
         self.scaler: Any = None
+        self.pack_slice: Callable[[], str] = str
+        self.on_slices: Callable[[list[str], Tensor | None], None] = lambda *_: None
         self._loss: Tensor | None = None
         self._unscaled: object = None
         self._since_step = 0
@@ -60,6 +68,9 @@ class BackwardPasses:
         """Write into the script's own tensor."""
         if self._loss is not None:
             self._loss.data.fill_(value)
+
+    def end_slice(self, attachments: list[str]) -> None:
+        self.on_slices(attachments, self._loss)
 
     def count_step(self) -> None:
         self._steps[self._since_step] += 1

@@ -103,6 +103,7 @@ class GradientExchange:
         self._withheld: list[tuple[Tensor, Tensor | None]] = []
         self.noise = NoiseScale()
         self._noise_pause = 0
+        self.attachments: list[str] = []
         self.compute_whole_batch: Callable[[], float | None] = lambda: None
 
     @property
@@ -210,7 +211,7 @@ class GradientExchange:
         self._pause = self._pause_left = 4 * self._pause
         self._sums.drop_plan()
 
-    def _offer(self, offer: Gradients, trained: TrainedParameters, weight: float) -> Proceed:
+    def _offer(self, offer: Gradients, trained: TrainedParameters, weight: float, attachment: str) -> Proceed:
         """Wait for the communicator and for the machine process, until the gradients are those of the answer."""
 
         def make_summand(plan: SumPlan) -> GradientSummand:
@@ -221,7 +222,7 @@ class GradientExchange:
             return summand
 
         connection = self._connect()
-        steps = self._sums.complete(offer, make_summand, partial(measure_summand, trained, weight))
+        steps = self._sums.complete(offer, make_summand, partial(measure_summand, trained, weight), attachment)
         reply: Reply | None = None
         while True:
             try:
@@ -238,6 +239,7 @@ class GradientExchange:
         loss: Tensor | float = 0.0,
         compute: Callable[[Sequence[int]], Tensor] | None = None,
         inputs: tuple[float, ...] = (),
+        attach: Callable[[], str] = str,
     ) -> Tensor | float:
         """Turn the accumulated gradients into those that the optimizer applies, and return the loss of the step.
 
@@ -245,7 +247,9 @@ class GradientExchange:
             loss: the sum of this rank's scaled losses.
             compute: computes further micro-batches, and returns the sum of their losses.
             inputs: see :class:`~stretto.hooks.messages.gradients.Gradients`.
+            attach: returns a text that the other machines then have in ``attachments``.
         """
+        self.attachments = []
         controller = self._controller
         if not controller.all_reduce.is_needed:
             factor = controller.finish_locally()
@@ -256,7 +260,7 @@ class GradientExchange:
         while True:
             with controller.interruptible():
                 contribution = controller.contribute(can_recompute=can_recompute)
-                answer = self._all_reduce(contribution, float(loss) * controller.work.summed_steps, inputs)
+                answer = self._all_reduce(contribution, float(loss) * controller.work.summed_steps, inputs, attach())
                 self._multiply(controller.on_reduced(contribution, answer))
             if not answer.recompute:
                 return answer.loss if answer.is_reduced else loss * contribution.mean_factor
@@ -267,7 +271,9 @@ class GradientExchange:
                 controller.work.take_whole_batch()
 
     @without_dispatch_modes()  # (the test of the loss would take the buckets for tensors of the loop)
-    def _all_reduce(self, contribution: Contribution, loss: float, inputs: tuple[float, ...]) -> Proceed:
+    def _all_reduce(
+        self, contribution: Contribution, loss: float, inputs: tuple[float, ...], attachment: str
+    ) -> Proceed:
         connection = self._connect()
         trained = TrainedParameters(self._optimizers)
         scaler = self._overflows.describe()
@@ -298,7 +304,8 @@ class GradientExchange:
                 origin=self._find_origin(trained),
                 content=trained.digest_gradients() if connection.ranks > 1 else 0,
             )
-            answer = self._offer(offer, trained, weight)
+            answer = self._offer(offer, trained, weight, attachment)
+            self.attachments = self._sums.attachments if answer.is_reduced else []
             if answer.is_reduced and not (answer.recompute or offer.ordinal or offer.is_whole):
                 self._measure_noise(offer, _find_scale(answer.scaler))
         self._seed = answer.seed

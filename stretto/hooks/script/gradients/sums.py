@@ -59,12 +59,14 @@ class Sums:
     Attributes:
         plan: for the next one.
         transfer: the one that has begun with that plan.
+        attachments: those of all members in the latest all-reduce.
     """
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
         self.plan: SumPlan | None = None
         self.transfer: Transfer | None = None
+        self.attachments: list[str] = []
         self._applied = AppliedSums()
         self._reported: object = None
         self._places: tuple[object, Places] | None = None
@@ -95,14 +97,20 @@ class Sums:
         return self.transfer
 
     def complete(
-        self, offer: Gradients, make_summand: Callable[[SumPlan], Summand], measure: Callable[[], SummandMeasures]
+        self,
+        offer: Gradients,
+        make_summand: Callable[[SumPlan], Summand],
+        measure: Callable[[], SummandMeasures],
+        attachment: str = "",
     ) -> Steps:
         """Give the rank the result of its offer. A transfer that has begun must have all its buckets."""
+        self.attachments = []
         news = offer.deviation, offer.order
         offer = replace(offer, has_news=news != self._reported or self._machine.wants_round)
         if (transfer := self.transfer) is not None:
             self.transfer = None
-            yield from transfer.finish(offer)
+            yield from transfer.finish(offer, attachment)
+            self.attachments = transfer.attachments
             if transfer.is_certain and offers.are_ordinary(transfer.offers, transfer.plan, self._applied.usual_norm):
                 return self._apply(transfer)
         self._reported = news
@@ -118,7 +126,8 @@ class Sums:
             transfer = self.begin(make_summand(reply.plan))
             if self._machine.rank < len(reply.plan.places):  # (other ranks have the same gradients)
                 transfer.write_rest()
-            yield from transfer.finish(offer)
+            yield from transfer.finish(offer, attachment)
+            self.attachments = transfer.attachments
         if isinstance(reply, ApplySum):
             assert transfer is not None
             self.plan = transfer.plan  # (like the others' plans, it may be renewed)

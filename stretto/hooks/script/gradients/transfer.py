@@ -121,6 +121,7 @@ class Transfer:
     Attributes:
         written: how many buckets are.
         offers: those of all members, by machine, once all parts are here.
+        attachments: the texts that have come with them, which only the ranks read.
         is_certain: whether they are everywhere.
     """
 
@@ -135,6 +136,7 @@ class Transfer:
         self._added = 0
         self.written = 0
         self.offers: dict[int, Gradients] = {}
+        self.attachments: list[str] = []
         self.is_certain = False
         self.flush()
 
@@ -166,16 +168,19 @@ class Transfer:
             self.flush()
             self.write_next()
 
-    def finish(self, offer: Gradients) -> Iterator[None]:
+    def finish(self, offer: Gradients, attachment: str) -> Iterator[None]:
         """Send the offer, and yield whenever the communicator must be waited for."""
         if self._port is not None:
-            self._requests.append(SendOffer(encode(replace(offer, order=(), measures=None)).decode()))
+            text = encode(replace(offer, order=(), measures=None)).decode()
+            self._requests.append(SendOffer(f"{text}\n{attachment}"))
         self.flush()
         while not self._arrived.is_over:
             yield None
             self.flush()
         if (texts := self._arrived.offers) is not None:
-            others = [*map(decode, texts)]
+            parts = [text.partition("\n") for text in texts]
+            others = [decode(text) for text, _, _ in parts]
+            self.attachments = [attachment, *(text for _, _, text in parts)]
             offers = [*others[: self.plan.position], offer, *others[self.plan.position :]]
             self.offers = dict(zip(self.plan.machines, offers, strict=False))
         self.is_certain = self._arrived.is_certain

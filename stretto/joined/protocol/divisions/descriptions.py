@@ -9,7 +9,7 @@ from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.status import Report
 
 _LONG_WARM_UP: Final = 0.2
-_ESTIMATES: Final = "The loop's training metrics are estimates, so decide only by its evaluations"
+_ESTIMATES: Final = "Some training metrics may be estimates, so decide only by its evaluations"
 TURNS_CAVEAT: Final = (
     "Each update combines several batches, so there are fewer than alone. The loop's training metrics are estimates"
 )

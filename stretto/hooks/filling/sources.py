@@ -1,0 +1,100 @@
+"""The tensors from which a loop computes its metrics: those of its batch, and the outputs of its models.
+
+Each machine sends its own rows of the small ones. Together, they are those of the whole batch.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import Any, Final, NamedTuple
+
+import torch
+from torch import Tensor
+
+from ..calls.trees import list_children
+from ..shared.dtypes import from_json, to_json
+from .layouts import Layout
+from .rows import Rows
+from .tape import Value, store
+
+MAX_BATCH_BYTES: Final = 1 << 16
+"""Of one tensor of the whole batch. Labels fit, and most inputs do not."""
+MAX_OUTPUT_BYTES: Final = 1 << 20
+"""The scores of 256 samples for 1,000 classes fit."""
+
+
+class Part(NamedTuple):
+    """Some ``tensors`` of the samples from ``start`` to ``stop``, by their keys."""
+
+    start: int
+    stop: int
+    tensors: dict[str, Any]
+
+
+class Source(NamedTuple):
+    """A tensor of the script that waits for the other machines' rows. A single number has no ``rows``."""
+
+    value: Value
+    rows: Rows | None
+    like: Tensor
+    device: torch.device
+
+    def assemble(self, key: str, parts: list[Part]) -> torch.UntypedStorage | None:
+        """Return None if the parts do not fit each other, as sequences with different padding do."""
+        try:
+            pieces = [(from_json(part.tensors[key]), part.stop - part.start) for part in parts]
+            if (rows := self.rows) is None:
+                mean = sum(x.double() * samples for x, samples in pieces) / parts[-1].stop
+                whole = torch.as_tensor(mean).to(self.like.dtype)
+            else:
+                split = [x.unflatten(rows.dim, (rows.outer, samples, rows.inner)) for x, samples in pieces]
+                whole = torch.cat(split, rows.dim + 1).flatten(rows.dim, rows.dim + 2)
+        except (KeyError, RuntimeError):
+            return None
+        return store(whole.to(self.device), self.like.dtype, self.like.shape, self.like.stride())
+
+
+class OwnRows:
+    """This machine's part of one batch, as far as it has not been sent."""
+
+    def __init__(self, start: int, stop: int) -> None:
+        self._part = Part(start, stop, {})
+        self._names = Counter[str]()
+
+    def name(self, owner: str) -> str:
+        """Return the key of the next tensor of the batch, or of a module of this class. It is the same everywhere."""
+        self._names[owner] += 1
+        return f"{owner} {self._names[owner]}"
+
+    def add(self, key: str, own: Tensor) -> None:
+        self._part.tensors[key] = own.detach().clone()
+
+    def pack(self) -> str:
+        start, stop, tensors = self._part
+        return json.dumps([start, stop, {key: to_json(x) for key, x in tensors.items() if start < stop}])
+
+    def clear(self) -> None:
+        self._part.tensors.clear()
+
+
+def unpack(texts: Iterable[str], size: int) -> list[Part]:
+    """Return parts that have each sample once, in their order; none if some are missing."""
+    parts = sorted((Part(*json.loads(text)) for text in texts if text), key=lambda part: (part.start, -part.stop))
+    chosen: list[Part] = []
+    end = 0
+    for part in parts:  # (a machine that has taken over has the whole batch)
+        if part.start == end < part.stop:
+            chosen.append(part)
+            end = part.stop
+    return chosen if end == size else []
+
+
+def list_tensors_with_rows(layout: Layout, tree: Any) -> Iterator[tuple[Tensor, Rows | None]]:
+    """Yield each tensor of a fitting tree, and where it has its samples."""
+    if isinstance(layout, dict):
+        for key, child in list_children(tree) or ():
+            yield from list_tensors_with_rows(layout[key], child)
+    elif isinstance(tree, Tensor):
+        yield tree, layout if isinstance(layout, Rows) else None

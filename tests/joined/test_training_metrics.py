@@ -1,0 +1,207 @@
+"""A plain loop that shares its steps reads the metrics that it reads alone. This file is also the script."""
+
+import ast
+import os
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from support import forked
+from test_joined_runs import join as join
+from torch import nn
+from torch.nn import functional as F
+from torch.utils.data import DataLoader, TensorDataset
+
+from stretto.hooks.install import install
+
+pytestmark = [pytest.mark.network, pytest.mark.slow]
+SAMPLES = 330
+CLASSES = 5
+UNEVEN = "--share=3,2"
+
+
+class Classifier(nn.Sequential):
+    """Its inputs are too large to travel. With labels, it returns its loss too, as models of Transformers do."""
+
+    def __init__(self, outputs=CLASSES):
+        super().__init__(nn.Linear(1024, 8), nn.Tanh(), nn.Linear(8, outputs))
+
+    def forward(self, x, labels=None):
+        scores = super().forward(x)
+        return scores if labels is None else {"loss": F.cross_entropy(scores, labels), "logits": scores}
+
+
+def set_up(batch=32, outputs=CLASSES, **options):
+    torch.manual_seed(0)
+    x = torch.randn(SAMPLES, 1024)
+    loader = DataLoader(TensorDataset(x, x[:, :CLASSES].argmax(1)), batch, shuffle=True, **options)
+    model = Classifier(outputs)
+    return model, torch.optim.SGD(model.parameters(), 0.05), loader
+
+
+def update(optimizer, loss):
+    optimizer.zero_grad()
+    loss.backward()
+    optimizer.step()
+
+
+def reads_afterward(fails_at=None):
+    model, optimizer, loader = set_up()
+    criterion = nn.CrossEntropyLoss()
+    for epoch in range(3):
+        total = correct = top = 0
+        mean = torch.zeros(())
+        confusions = torch.zeros(CLASSES, CLASSES)
+        for number, (x, y) in enumerate(loader):
+            if (epoch, number) == fails_at and MACHINE == "1" and not Path("failed").exists():
+                Path("failed").touch()
+                os.kill(os.getpid(), signal.SIGKILL)
+            scores = model(x)
+            _, predictions = torch.max(scores, 1)
+            mean += (predictions == y).float().mean()
+            update(optimizer, loss := criterion(scores, y))
+            total += loss.item() * len(x)
+            correct += torch.sum(predictions == y.data)
+            top += (scores[torch.arange(len(y)), y] >= scores.topk(2).values[:, 1]).sum().item()
+            for label, prediction in zip(y, predictions, strict=True):
+                confusions[label, prediction] += 1
+        yield total, correct.item(), top, mean.item(), confusions.tolist()
+
+
+def reads_before():
+    model, optimizer, loader = set_up()
+    for x, y in loader:
+        loss = F.cross_entropy(scores := model(x), y) + (size := scores.square().mean())
+        yield loss.item(), float(size), (scores.argmax(1) == y).sum().item()
+        if loss.isfinite():
+            update(optimizer, loss)
+
+
+def collects():
+    model, optimizer, loader = set_up()
+    for _ in range(2):
+        numbers, labels, tensors, joined = [], [], [], torch.zeros(0)
+        for x, y in loader:
+            update(optimizer, F.cross_entropy(scores := model(x), y))
+            numbers += scores.argmax(1).tolist()
+            labels.extend(y.numpy().tolist())
+            tensors.append((scores.detach(), y))
+            joined = torch.cat([joined, scores.detach()[:, 0]])
+        yield numbers, labels, [torch.cat(column).tolist() for column in zip(*tensors, strict=True)], joined.tolist()
+
+
+def gets_its_loss():
+    model, optimizer, loader = set_up()
+    scaler = torch.amp.GradScaler("cpu")
+    for x, y in loader:
+        outputs = model(x, labels=y)
+        optimizer.zero_grad()
+        scaler.scale(outputs["loss"]).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        yield outputs["loss"].item(), (outputs["logits"].argmax(1) == y).float().mean().item()
+
+
+def uses_torchmetrics():
+    import torchmetrics
+
+    model, optimizer, loader = set_up()
+    metric = torchmetrics.F1Score("multiclass", num_classes=CLASSES, average="macro")
+    for x, y in loader:
+        update(optimizer, F.cross_entropy(scores := model(x), y))
+        yield metric(scores, y).item()
+    yield metric.compute().item()
+
+
+def has_two_passes():
+    model, optimizer, loader = set_up()
+    critic = nn.Linear(CLASSES, 1)
+    of_critic = torch.optim.SGD(critic.parameters(), 0.05)
+    for x, y in loader:
+        scores = model(x)
+        real, fake = critic(F.one_hot(y, CLASSES).float()), critic(scores.detach())
+        update(of_critic, first := F.softplus(-real).mean() + F.softplus(fake).mean())
+        seen = real.sigmoid().mean().item()
+        update(optimizer, second := F.softplus(-critic(scores)).mean())
+        yield first.item(), seen, second.item()
+
+
+def accumulates(reads):
+    model, optimizer, loader = set_up(8, drop_last=True)
+    total, before, kept = 0, torch.zeros(()), []
+    for number, (x, y) in zip(range(1, 41), loader, strict=False):
+        loss = F.cross_entropy(model(x), y)
+        if reads == "before":
+            before += loss.detach()
+        (loss := loss / 4).backward()
+        total += loss.item() if reads == "all" else 0
+        kept += [loss] * (reads == "last")
+        if not number % 4:
+            optimizer.step()
+            optimizer.zero_grad()
+            yield total, before.item(), loss.item() if reads == "last" else 0
+    yield [x.item() for x in kept]
+
+
+def pairs_what_it_cannot_get(cause):
+    """The labels follow from the inputs, so a pair of a whole and a repeated row would be found out."""
+    model, optimizer, loader = set_up(outputs=10_000 if cause == "large outputs" else CLASSES)
+    for x, y in loader:
+        update(optimizer, F.cross_entropy(model(x), y))
+        truth = x[:, :CLASSES].argmax(1)
+        truth = torch.tensor(truth.tolist()) if cause == "list" else truth
+        yield (truth == y).float().mean().item(), truth.tolist() == y.tolist()
+
+
+def train(join, loop, *options, **arguments):
+    """Return what the loop yields alone, and how it has ended under ``stretto join``."""
+    ended = join(loop, *options, file=__file__, machines=options[0].count(",") + 1, **arguments)
+    words = [sys.executable, __file__, loop, "alone", *(f"{name}={value!r}" for name, value in arguments.items())]
+    assert ended.code == 0 and forked.ForkedPopen(words).wait() == 0
+    return torch.load("alone.pt"), ended
+
+
+@pytest.mark.parametrize("loop", ["reads_afterward", "reads_before", "collects", "uses_torchmetrics", "has_two_passes"])
+def test_with_uneven_slices_each_machine_reads_what_the_script_reads_alone(join, loop):
+    alone, ended = train(join, loop, UNEVEN)
+    assert "slice each batch" in ended.said
+    for machine in (0, 1):
+        torch.testing.assert_close(ended.saved(machine), alone, rtol=1e-4, atol=1e-5)
+
+
+def test_a_loss_that_the_model_returns_is_the_mean_over_all_slices(join):
+    alone, ended = train(join, "gets_its_loss", "--share=1,1,1")
+    assert "slice each batch" in ended.said
+    torch.testing.assert_close(ended.saved(2), alone, rtol=1e-4, atol=1e-5)
+
+
+def test_the_metrics_have_the_samples_of_a_lost_machine_also_after_its_replay(join):
+    alone, ended = train(join, "reads_afterward", "--share=1,1,1", fails_at=(1, 4))
+    assert "restarted" in ended.said and "missed no sample" in ended.said
+    for machine in range(3):
+        torch.testing.assert_close(ended.saved(machine), alone, rtol=1e-4, atol=1e-5)
+
+
+@pytest.mark.parametrize("reads", ["all", "before", "last"])
+def test_with_micro_batches_the_sum_of_the_losses_and_the_last_one_are_those_of_the_script_alone(join, reads):
+    alone, ended = train(join, "accumulates", "--share=1,1", reads=reads)
+    assert "share the micro-batches" in ended.said and "computes all forward passes" not in ended.said
+    for machine in (0, 1):
+        torch.testing.assert_close(ended.saved(machine), alone, rtol=1e-4, atol=1e-5)
+
+
+@pytest.mark.parametrize("cause", ["large inputs", "large outputs", "list"])
+def test_whole_labels_never_meet_rows_that_have_not_traveled(join, cause):
+    alone, ended = train(join, "pairs_what_it_cannot_get", UNEVEN, cause=cause)
+    assert "slice each batch" in ended.said and ended.saved(0) == ended.saved(1) == alone
+
+
+if __name__ == "__main__":
+    MACHINE = sys.argv[2]
+    if MACHINE != "alone":
+        install()
+    pairs = (word.split("=") for word in sys.argv[3:])
+    read = list(globals()[sys.argv[1]](**{name: ast.literal_eval(value) for name, value in pairs}))
+    torch.save(read, f"{MACHINE}.pt")
