@@ -8,7 +8,7 @@ from typing import Final
 
 from stretto.communicator.messages import OpenPort
 from stretto.communicator.session_requests import SessionRequests
-from stretto.hooks.encoding import decode, encode
+from stretto.hooks.encoding import FrameReader, encode_frame
 from stretto.hooks.messages.transfers import Arrived
 from stretto.transport.event_loop import EventLoop
 
@@ -23,7 +23,7 @@ class RankSocket:
         self._socket = socket.socket(fileno=descriptor)
         self._socket.settimeout(None)
         self._carry_out = requests.open_port(request, self._reply)
-        self._unread = b""
+        self._frames = FrameReader()
         self._unsent = bytearray()
         self._is_waiting = False
         loop.watch(descriptor, select.EPOLLIN, self._on_ready)
@@ -42,12 +42,11 @@ class RankSocket:
         if not data:
             self._loop.unwatch(self._socket.fileno())
             self._socket.close()
-        *lines, self._unread = (self._unread + data).split(b"\n")
-        for line in lines:
-            self._carry_out(decode(line))
+        for request in self._frames.read(data):
+            self._carry_out(request)
 
     def _reply(self, arrived: Arrived) -> None:
-        self._unsent += encode(arrived) + b"\n"
+        self._unsent += encode_frame(arrived)
         self._write()
 
     def _write(self) -> None:

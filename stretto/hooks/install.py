@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import atexit
 import os
+from base64 import b64decode, b64encode
 from dataclasses import replace
 from itertools import count
 
@@ -24,6 +25,7 @@ from .data.rank_data import RankData
 from .encoding import decode, encode
 from .files.guard import guard_for
 from .files.processes import CommandProcess, process_for
+from .filling.whole_values import WholeValues
 from .frameworks.foreign_optimizers import is_foreign
 from .identity.check import FirstStepsCheck
 from .identity.reads import reads_for
@@ -176,13 +178,16 @@ def _install_features(
     def gather(place: str, own: str) -> list[str]:
         return [texts[0] for texts in rank.leader.gather(place, own, is_in_step=True).values()]
 
-    is_forced = settings.options.divide == "steps"
-    loop = PlainLoop(data, is_plain, gather, allows_short=is_forced or settings.has_given_shares)
-    check = LossCheck(data, _say, loop, rank.clock.stopped, is_forced=is_forced)
-    check.install(rank.backward.unscale)
-    values = loop.filling.values
+    def exchange(own: bytes) -> list[bytes]:
+        return rank.gradients.exchange_early(own) or [*map(b64decode, gather("values", b64encode(own).decode()))]
+
+    values = WholeValues(exchange)
     rank.backward.pack_slice = values.pack
     rank.backward.on_slices = values.after_pass
+    is_forced = settings.options.divide == "steps"
+    loop = PlainLoop(data, is_plain, gather, values, allows_short=is_forced or settings.has_given_shares)
+    check = LossCheck(data, _say, loop, rank.clock.stopped, is_forced=is_forced)
+    check.install(rank.backward.unscale)
     accumulation = AccumulatingLoop(rank, data, settings, _say)
     accumulation.install()
     WholeBatch(

@@ -23,7 +23,7 @@ from stretto.communicator.session.rounds import Cancel, plan_number, revocation_
 from stretto.core import Link, Message
 from stretto.core.link import HostMemory
 from stretto.errors import PeerLost, UsageError
-from stretto.hooks.messages.transfers import Arrived, Begin, Range, Request, Routes, Send, SendOffer
+from stretto.hooks.messages.transfers import Arrived, Begin, Range, Request, Routes, Send, SendEarly, SendOffer
 from stretto.membership.messages import View
 
 _MAX_UNREADABLE: Final = 3
@@ -71,6 +71,9 @@ class _Transfer:
         self._ranks = ranks
         self._others = [rank for rank in ranks if rank != link.rank]
         self._host_memory: HostMemory | None = getattr(link, "host_memory", None) if port.is_local else None
+        self._first_messages = [link.recv(rank, self._tag(_Kind.OFFER)) for rank in self._others]
+        """The offer of each other member, or the attachment that it sends early."""
+        self.cancels: list[Cancel] = []
         self.arrived = Arrived(plan)
         self._told = 0
         self._is_heard = False
@@ -78,8 +81,7 @@ class _Transfer:
 
     def send(self, request: Send | SendOffer) -> None:
         if isinstance(request, SendOffer):
-            text = torch.frombuffer(bytearray(request.text.encode()), dtype=torch.uint8)
-            self._send_to_all(_Kind.OFFER, (text,))
+            self._send_to_all(_Kind.OFFER, _pack(request.offer, request.attachment))
         else:
             kind = _Kind.SUM if request.is_sum else _Kind.GRADIENTS
             for position, x in self._port.sent[kind][request.bucket]:
@@ -97,11 +99,21 @@ class _Transfer:
             self._announce_buckets()
         for receives in sums:
             await self._finish_receives(receives)
-        offers = [x.numpy().tobytes().decode() for [x] in await self._receive_from_all(_Kind.OFFER)]
-        self.arrived = replace(self.arrived, offers=offers)
+        offers = [await self._receive_offer(*pair) for pair in zip(self._others, self._first_messages, strict=True)]
+        self.arrived = replace(self.arrived, offers=[x for x, _ in offers], attachments=[x for _, x in offers])
         self._send_to_all(_Kind.ACKNOWLEDGMENT, _ACKNOWLEDGMENT)
         await self._receive_from_all(_Kind.ACKNOWLEDGMENT)
         self.arrived = replace(self.arrived, is_certain=True)
+
+    async def _receive_offer(self, rank: int, first: Awaitable[Message]) -> tuple[bytes, bytes]:
+        offer, attachment = _unpack(await first)
+        return (offer, attachment) if offer else _unpack(await self._link.recv(rank, self._tag(_Kind.OFFER)))
+
+    async def exchange_early(self, attachment: bytes) -> None:
+        """A member that sends none goes on to its offer, so this never waits for good."""
+        self._send_to_all(_Kind.OFFER, _pack(b"", attachment))
+        early = [_unpack(await first)[1] for first in self._first_messages]
+        self._port.reply(Arrived(self.arrived.plan, early=early))
 
     def _announce_buckets(self) -> None:
         """Only a rank that adds up a shard needs to be woken before the end."""
@@ -135,6 +147,16 @@ class _Transfer:
         return self._port.number * len(_Kind) + kind
 
 
+def _pack(offer: bytes, attachment: bytes) -> tuple[Tensor]:
+    """An offer has no line break."""
+    return (torch.frombuffer(bytearray(b"\n").join([offer, attachment]), dtype=torch.uint8),)
+
+
+def _unpack(message: Message) -> tuple[bytes, bytes]:
+    offer, _, attachment = message.payload[0].numpy().tobytes().partition(b"\n")
+    return offer, attachment
+
+
 class GradientTransfers:
     """The all-reduces of one machine's ranks. ``fail`` gets errors that are not those of a lost member."""
 
@@ -147,7 +169,7 @@ class GradientTransfers:
         """All plans up to this one are."""
         self._unreadable: set[int] = set()
         """The plans of this world that have failed because the memory of another copy could not be opened."""
-        self._running: dict[RankPort, tuple[_Transfer, Cancel]] = {}
+        self._running: dict[RankPort, _Transfer] = {}
         self._stop_listening: Cancel | None = None
 
     def enter_view(self, view: View, latest_round: int) -> None:
@@ -175,7 +197,7 @@ class GradientTransfers:
         if plan > self._revoked:
             self._revoked = plan
             self._context.drop_exchanges(range(plan_number(0), plan_number(plan) + 1))
-            for port in [port for port, (transfer, _) in self._running.items() if transfer.arrived.plan <= plan]:
+            for port in [port for port, transfer in self._running.items() if transfer.arrived.plan <= plan]:
                 self._end(port)
 
     def carry_out(self, port: RankPort, request: Request) -> None:
@@ -183,8 +205,12 @@ class GradientTransfers:
             port.set_routes(request)
         elif isinstance(request, Begin):
             self._begin(port, request.plan)
-        elif port in self._running:  # (otherwise the rank has yet to read that it is over)
-            self._running[port][0].send(request)
+        elif (transfer := self._running.get(port)) is None:
+            return  # The rank has yet to read that it is over.
+        elif isinstance(request, SendEarly):  # (the all-reduce itself meets any error again)
+            transfer.cancels.append(self._context.spawn(transfer.exchange_early(request.attachment), lambda *_: None))
+        else:
+            transfer.send(request)
 
     def _begin(self, port: RankPort, plan: int) -> None:
         self.revoke(plan - 1)
@@ -195,7 +221,8 @@ class GradientTransfers:
             self._stop_listening = self._context.spawn(self._listen(), lambda *_: None)
         ranks = [self._ranks[label] for label in port.routes.labels]
         transfer = _Transfer(port, plan, self._context.link(plan_number(plan)), ranks)
-        self._running[port] = transfer, self._context.spawn(transfer.run(), partial(self._on_end, port, plan))
+        self._running[port] = transfer
+        transfer.cancels.append(self._context.spawn(transfer.run(), partial(self._on_end, port, plan)))
 
     async def _listen(self) -> None:
         link = self._context.link(revocation_number())
@@ -212,6 +239,7 @@ class GradientTransfers:
             self._fail(error)
 
     def _end(self, port: RankPort) -> None:
-        transfer, cancel = self._running.pop(port)
-        cancel()
+        transfer = self._running.pop(port)
+        for cancel in transfer.cancels:
+            cancel()
         port.reply(replace(transfer.arrived, is_over=True))

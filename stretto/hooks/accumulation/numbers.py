@@ -89,12 +89,14 @@ class StepNumbers:
             if id(x) in self._watched and (found := self._watched[id(x)])[0].original is x:
                 found[1].used.add(found[0].key)
 
-    def pack(self) -> str:
+    def pack(self) -> bytes:
         own = {place: numbers for place in self._own if (numbers := self._passes[place]) is not None}
         with without_modes():
-            return json.dumps({place: [x.item() for x in numbers.values.values()] for place, numbers in own.items()})
+            return json.dumps(
+                {place: [x.item() for x in numbers.values.values()] for place, numbers in own.items()}
+            ).encode()
 
-    def correct(self, texts: list[str]) -> None:
+    def correct(self, texts: list[bytes]) -> None:
         """Take what :meth:`pack` has returned on all machines. A lost machine's estimates stay as they are."""
         sent = {int(place): values for text in texts if text for place, values in json.loads(text).items()}
         seen = defaultdict[int, list[float]](list)

@@ -5,6 +5,7 @@ Each machine sends its own rows of the small ones. Together, they are those of t
 
 from __future__ import annotations
 
+import io
 import json
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -14,7 +15,7 @@ import torch
 from torch import Tensor
 
 from ..calls.trees import list_children
-from ..shared.dtypes import from_json, to_json
+from ..shared.dtypes import from_bytes, to_bytes
 from .layouts import Layout
 from .rows import Rows
 from .tape import Value, store
@@ -30,7 +31,7 @@ class Part(NamedTuple):
 
     start: int
     stop: int
-    tensors: dict[str, Any]
+    tensors: dict[str, Tensor]
 
 
 class Source(NamedTuple):
@@ -44,7 +45,7 @@ class Source(NamedTuple):
     def assemble(self, key: str, parts: list[Part]) -> torch.UntypedStorage | None:
         """Return None if the parts do not fit each other, as sequences with different padding do."""
         try:
-            pieces = [(from_json(part.tensors[key]), part.stop - part.start) for part in parts]
+            pieces = [(part.tensors[key], part.stop - part.start) for part in parts]
             if (rows := self.rows) is None:
                 mean = sum(x.double() * samples for x, samples in pieces) / parts[-1].stop
                 whole = torch.as_tensor(mean).to(self.like.dtype)
@@ -71,17 +72,26 @@ class OwnRows:
     def add(self, key: str, own: Tensor) -> None:
         self._part.tensors[key] = own.detach().clone()
 
-    def pack(self) -> str:
+    def pack(self) -> bytes:
+        """Return a line that describes the tensors, and their bytes."""
         start, stop, tensors = self._part
-        return json.dumps([start, stop, {key: to_json(x) for key, x in tensors.items() if start < stop}])
+        tensors = tensors if start < stop else {}
+        described = [[key, x.nbytes, str(x.dtype).removeprefix("torch."), x.shape] for key, x in tensors.items()]
+        return b"".join([json.dumps([start, stop, described]).encode(), b"\n", *map(to_bytes, tensors.values())])
 
     def clear(self) -> None:
         self._part.tensors.clear()
 
 
-def unpack(texts: Iterable[str], size: int) -> list[Part]:
+def _read_part(packed: bytes) -> Part:
+    file = io.BytesIO(packed)
+    start, stop, described = json.loads(file.readline())
+    return Part(start, stop, {key: from_bytes(file.read(size), dtype, shape) for key, size, dtype, shape in described})
+
+
+def unpack(attachments: Iterable[bytes], size: int) -> list[Part]:
     """Return parts that have each sample once, in their order; none if some are missing."""
-    parts = sorted((Part(*json.loads(text)) for text in texts if text), key=lambda part: (part.start, -part.stop))
+    parts = sorted(map(_read_part, filter(None, attachments)), key=lambda part: (part.start, -part.stop))
     chosen: list[Part] = []
     end = 0
     for part in parts:  # (a machine that has taken over has the whole batch)

@@ -42,7 +42,7 @@ _FACTORIES: Final = frozenset(("arange", "eye", "full", "ones", "zeros"))
 """Their results may have the length of the batch, and yet depend on no sample."""
 _UNFOLLOWED: Final = frozenset(("backward", "grad", "shape", "size", "device", "dtype", "__len__"))
 _BATCH: Final = "the batch"
-_OFF: Final = "off"
+_OFF: Final = b"off"
 """Tells the other machines that this one has only estimates, so that they do not wait for it."""
 
 
@@ -53,14 +53,14 @@ def _unseen() -> Iterator[None]:
 
 
 class WholeValues:
-    """The values of one rank's loop. ``gather`` returns the texts of all machines at a place.
+    """The values of one rank's loop. ``exchange`` returns the attachments of all machines before a backward pass.
 
     Attributes:
         sees_loop: returns whether :meth:`call` gets the loop's calls at present.
     """
 
-    def __init__(self, gather: Callable[[str, str], list[str]] = lambda _, own: [own]) -> None:
-        self._gather = gather
+    def __init__(self, exchange: Callable[[bytes], list[bytes]] = lambda own: [own]) -> None:
+        self._exchange = exchange
         self.sees_loop: Callable[[], bool] = bool
         self._tape = Tape()
         self._operations = _Operations(self._on_operation)
@@ -155,10 +155,10 @@ class WholeValues:
 
     # The exchange
 
-    def pack(self) -> str:
+    def pack(self) -> bytes:
         """Return what travels with this machine's gradients."""
         if self._own is None:
-            return "" if self._has_numbers else _OFF
+            return b"" if self._has_numbers else _OFF
         with _unseen():
             return self._own.pack()
 
@@ -180,30 +180,30 @@ class WholeValues:
         if self._own is not None:
             self._own = whole
 
-    def after_pass(self, texts: list[str], loss: Tensor | None) -> None:
+    def after_pass(self, attachments: list[bytes], loss: Tensor | None) -> None:
         """Take what has come with the sum of a backward pass's gradients."""
         if self._own is None:
             return
         with _unseen():
             is_followed = loss is not None and self._tape.find(loss) is not None
-            if not self._receive(texts):
+            if not self._receive(attachments):
                 return
+            self._own.clear()
             self._passes_left = max(0, self._passes_left - 1)
             if not is_followed:  # (compiled code has computed it, and perhaps a metric too)
                 self._give_up()
             elif not self._passes_left:
                 self._write_all_numbers()
 
-    def _receive(self, texts: list[str]) -> bool:
+    def _receive(self, attachments: list[bytes]) -> bool:
         """Return whether all rows were there. Otherwise the loop has estimates for this batch."""
-        if _OFF in texts:
+        if _OFF in attachments:
             self._give_up()
             return False
-        parts = unpack(texts, self._tape.size)
-        if self._own is None or (self._awaited and not parts):
+        parts = unpack(attachments, self._tape.size) if self._awaited else []
+        if self._awaited and not parts:
             self.drop()
             return False
-        self._own.clear()
         for key, source in self._awaited.items():
             source.value.whole = source.assemble(key, parts)
         self._awaited = {}
@@ -264,7 +264,7 @@ class WholeValues:
     def _read_number(self, x: Tensor, value: Value) -> Tensor | None:
         if self._passes_left and not value.is_of_outputs:  # (the loop may divide its loss by this count)
             return None
-        if self._awaited and not self._receive(self._gather("values", self.pack())):
+        if self._awaited and not self._receive(self._exchange(self.pack())):
             return None
         self._tape.run()
         if (whole := self._tape.look_up(x)) is None:

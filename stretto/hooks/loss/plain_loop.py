@@ -45,6 +45,7 @@ class PlainLoop:
         data: RankData,
         is_plain: Callable[[], bool] = lambda: False,
         gather: Callable[[str, str], list[str]] = lambda _, own: [own],
+        values: WholeValues | None = None,
         *,
         allows_short: bool = False,
     ) -> None:
@@ -56,7 +57,7 @@ class PlainLoop:
         self._misfits: set[str] = set()
         self._allows_short = allows_short
         self.is_plain = is_plain
-        self.filling = Filling(WholeValues(gather))
+        self.filling = Filling(values or WholeValues())
         self.test = LoopTest(data, self.filling, allows_short=allows_short)
 
     def is_filled(self, findings: Findings) -> bool:

@@ -1,4 +1,4 @@
-"""The messages by which a rank has its communicator move the bytes of an all-reduce. Each is one line."""
+"""The messages by which a rank has its communicator move the bytes of an all-reduce. Each is one frame."""
 
 from __future__ import annotations
 
@@ -46,12 +46,20 @@ class Send(Message):
 
 @dataclass(frozen=True)
 class SendOffer(Message):
-    """Send this text to all members. It follows the last bucket."""
+    """Send this offer to all members. It follows the last bucket. Only the ranks read its ``attachment``."""
 
-    text: str
+    offer: bytes
+    attachment: bytes
 
 
-Request: TypeAlias = Routes | Begin | Send | SendOffer
+@dataclass(frozen=True)
+class SendEarly(Message):
+    """Send an attachment ahead of the gradients, and reply with that of each member. Once in an all-reduce."""
+
+    attachment: bytes
+
+
+Request: TypeAlias = Routes | Begin | Send | SendOffer | SendEarly
 
 
 @dataclass(frozen=True)
@@ -61,12 +69,15 @@ class Arrived(Message):
     Attributes:
         buckets: of how many the others' gradients are here.
         is_over: whether it has ended, which a revoked plan does at once.
-        offers: the texts of the others, if all their parts are here.
+        offers, attachments: those of the others, if all their parts are here.
+        early: the reply to :class:`SendEarly`. Of a member that has sent none, it has the attachment of the offer.
         is_certain: whether all members have all their parts.
     """
 
     plan: int
     buckets: int = 0
     is_over: bool = False
-    offers: list[str] | None = None
+    offers: list[bytes] | None = None
     is_certain: bool = False
+    attachments: list[bytes] | None = None
+    early: list[bytes] | None = None

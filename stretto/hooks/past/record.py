@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from ..messages.leader import MAX_RECORD_BYTES, RecordPiece
-from ..shared.dtypes import from_json, to_json
+from ..shared.dtypes import from_bytes, to_bytes
 
 Interval: TypeAlias = dict[str, list[Any]]
 
@@ -142,7 +142,8 @@ def _encode_tensors(values: list[Any]) -> dict[int, Any]:
     numbers = defaultdict[object, list[Tensor]](list)
     for x in (value for value in values if isinstance(value, Tensor)):
         if x.ndim or x.is_complex():
-            encoded[id(x)] = to_json(x)
+            data = base64.b64encode(to_bytes(x)).decode()
+            encoded[id(x)] = [str(x.dtype).removeprefix("torch."), list(x.shape), data]
         else:
             numbers[x.device, x.dtype].append(x)
     for alike in numbers.values():
@@ -154,4 +155,5 @@ def to_tensor(value: Any, like: Tensor) -> Tensor:
     """Return a recorded value on the CPU. A single number gets the form of the tensor that the script reads."""
     if not isinstance(value, list):
         return torch.full([1] * like.ndim, value, dtype=like.dtype, device="cpu")
-    return from_json(value)
+    name, shape, data = value
+    return from_bytes(base64.b64decode(data), name, shape)

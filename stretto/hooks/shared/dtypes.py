@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import base64
 import ctypes
-from typing import Any, Final
+from collections.abc import Sequence
+from typing import Final
 
 import torch
 from torch import Tensor
@@ -26,14 +26,8 @@ def to_bytes(x: Tensor) -> bytes:
     return ctypes.string_at(raw.data_ptr(), len(raw))
 
 
-def to_json(x: Tensor) -> list[Any]:
-    """Return the type, the shape and the bytes of a dense tensor."""
-    return [str(x.dtype).removeprefix("torch."), list(x.shape), base64.b64encode(to_bytes(x)).decode()]
-
-
-def from_json(value: list[Any]) -> Tensor:
-    """Return the tensor on the CPU."""
-    name, shape, data = value
+def from_bytes(data: bytes, dtype: str, shape: Sequence[int]) -> Tensor:
+    """Return the tensor on the CPU. ``dtype`` is a name such as "float32"."""
     if not data:
-        return torch.empty(shape, dtype=getattr(torch, name), device="cpu")
-    return torch.frombuffer(bytearray(base64.b64decode(data)), dtype=getattr(torch, name)).view(shape)
+        return torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
+    return torch.frombuffer(bytearray(data), dtype=getattr(torch, dtype)).view(shape)

@@ -23,8 +23,8 @@ class BackwardPasses:
 
     def __init__(self) -> None:
         self.scaler: Any = None
-        self.pack_slice: Callable[[], str] = str
-        self.on_slices: Callable[[list[str], Tensor | None], None] = lambda *_: None
+        self.pack_slice: Callable[[], bytes] = bytes
+        self.on_slices: Callable[[list[bytes], Tensor | None], None] = lambda *_: None
         self._loss: Tensor | None = None
         self._unscaled: object = None
         self._since_step = 0
@@ -69,7 +69,7 @@ class BackwardPasses:
         if self._loss is not None:
             self._loss.data.fill_(value)
 
-    def end_slice(self, attachments: list[str]) -> None:
+    def end_slice(self, attachments: list[bytes]) -> None:
         self.on_slices(attachments, self._loss)
 
     def count_step(self) -> None:

@@ -103,7 +103,7 @@ class GradientExchange:
         self._withheld: list[tuple[Tensor, Tensor | None]] = []
         self.noise = NoiseScale()
         self._noise_pause = 0
-        self.attachments: list[str] = []
+        self.attachments: list[bytes] = []
         self.compute_whole_batch: Callable[[], float | None] = lambda: None
 
     @property
@@ -159,6 +159,17 @@ class GradientExchange:
             return None
         return sums.transfer or sums.begin(GradientSummand(trained, plan.order, plan.precision))
 
+    def exchange_early(self, attachment: bytes) -> list[bytes] | None:
+        """Return that of each machine, before the backward pass. None if there is no plan that brings them."""
+        transfer = self._begin_transfer(TrainedParameters(self._optimizers))
+        if transfer is None or not transfer.may_send_early:
+            return None
+        connection = self._connect()
+        with self._clock.stopped(), connection.closing_on_error():
+            for _ in transfer.send_early(attachment):
+                connection.wait_for_communicator(0.0)
+        return None if transfer.early is None else [attachment, *transfer.early]
+
     def before_sync(self) -> None:
         """A round may free the memory of what is written."""
         self._sums.transfer = None
@@ -211,7 +222,7 @@ class GradientExchange:
         self._pause = self._pause_left = 4 * self._pause
         self._sums.drop_plan()
 
-    def _offer(self, offer: Gradients, trained: TrainedParameters, weight: float, attachment: str) -> Proceed:
+    def _offer(self, offer: Gradients, trained: TrainedParameters, weight: float, attachment: bytes) -> Proceed:
         """Wait for the communicator and for the machine process, until the gradients are those of the answer."""
 
         def make_summand(plan: SumPlan) -> GradientSummand:
@@ -239,7 +250,7 @@ class GradientExchange:
         loss: Tensor | float = 0.0,
         compute: Callable[[Sequence[int]], Tensor] | None = None,
         inputs: tuple[float, ...] = (),
-        attach: Callable[[], str] = str,
+        attach: Callable[[], bytes] = bytes,
     ) -> Tensor | float:
         """Turn the accumulated gradients into those that the optimizer applies, and return the loss of the step.
 
@@ -247,7 +258,7 @@ class GradientExchange:
             loss: the sum of this rank's scaled losses.
             compute: computes further micro-batches, and returns the sum of their losses.
             inputs: see :class:`~stretto.hooks.messages.gradients.Gradients`.
-            attach: returns a text that the other machines then have in ``attachments``.
+            attach: returns what the other machines then have in ``attachments``.
         """
         self.attachments = []
         controller = self._controller
@@ -272,7 +283,7 @@ class GradientExchange:
 
     @without_dispatch_modes()  # (the test of the loss would take the buckets for tensors of the loop)
     def _all_reduce(
-        self, contribution: Contribution, loss: float, inputs: tuple[float, ...], attachment: str
+        self, contribution: Contribution, loss: float, inputs: tuple[float, ...], attachment: bytes
     ) -> Proceed:
         connection = self._connect()
         trained = TrainedParameters(self._optimizers)

@@ -66,7 +66,7 @@ class Sums:
         self._machine = machine
         self.plan: SumPlan | None = None
         self.transfer: Transfer | None = None
-        self.attachments: list[str] = []
+        self.attachments: list[bytes] = []
         self._applied = AppliedSums()
         self._reported: object = None
         self._places: tuple[object, Places] | None = None
@@ -101,7 +101,7 @@ class Sums:
         offer: Gradients,
         make_summand: Callable[[SumPlan], Summand],
         measure: Callable[[], SummandMeasures],
-        attachment: str = "",
+        attachment: bytes = b"",
     ) -> Steps:
         """Give the rank the result of its offer. A transfer that has begun must have all its buckets."""
         self.attachments = []

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from ...encoding import decode, encode
 from ...messages.gradients import Gradients, HeldSum, SumPlan
-from ...messages.transfers import Arrived, Begin, Range, Request, Routes, Send, SendOffer
+from ...messages.transfers import Arrived, Begin, Range, Request, Routes, Send, SendEarly, SendOffer
 from ...shared.quantization import Sections
 from ...shared.tiles import Tiles, divide
 
@@ -121,7 +121,8 @@ class Transfer:
     Attributes:
         written: how many buckets are.
         offers: those of all members, by machine, once all parts are here.
-        attachments: the texts that have come with them, which only the ranks read.
+        attachments: what has come with them.
+        early: the others' attachments, once :meth:`send_early` has got them.
         is_certain: whether they are everywhere.
     """
 
@@ -136,7 +137,9 @@ class Transfer:
         self._added = 0
         self.written = 0
         self.offers: dict[int, Gradients] = {}
-        self.attachments: list[str] = []
+        self.attachments: list[bytes] = []
+        self.early: list[bytes] | None = None
+        self.may_send_early = port is not None
         self.is_certain = False
         self.flush()
 
@@ -153,7 +156,10 @@ class Transfer:
                 self._port.send(self._requests)
                 self._requests = []
             for arrived in self._port.receive():
-                self._arrived = arrived if arrived.plan == self.plan.number else self._arrived
+                if arrived.plan == self.plan.number and arrived.early is not None:
+                    self.early = arrived.early
+                elif arrived.plan == self.plan.number:
+                    self._arrived = arrived
             if self._added >= min(self._arrived.buckets, self.written, len(self._places.shards)):
                 return
             tiles, summands = self._places.shards[self._added]
@@ -168,19 +174,26 @@ class Transfer:
             self.flush()
             self.write_next()
 
-    def finish(self, offer: Gradients, attachment: str) -> Iterator[None]:
+    def send_early(self, attachment: bytes) -> Iterator[None]:
+        """Send it ahead of the gradients, and yield whenever the communicator must be waited for."""
+        self.may_send_early = False
+        self._requests.append(SendEarly(attachment))
+        self.flush()
+        while self.early is None and not self._arrived.is_over:
+            yield None
+            self.flush()
+
+    def finish(self, offer: Gradients, attachment: bytes) -> Iterator[None]:
         """Send the offer, and yield whenever the communicator must be waited for."""
         if self._port is not None:
-            text = encode(replace(offer, order=(), measures=None)).decode()
-            self._requests.append(SendOffer(f"{text}\n{attachment}"))
+            self._requests.append(SendOffer(encode(replace(offer, order=(), measures=None)), attachment))
         self.flush()
         while not self._arrived.is_over:
             yield None
             self.flush()
         if (texts := self._arrived.offers) is not None:
-            parts = [text.partition("\n") for text in texts]
-            others = [decode(text) for text, _, _ in parts]
-            self.attachments = [attachment, *(text for _, _, text in parts)]
+            others = [*map(decode, texts)]
+            self.attachments = [attachment, *(self._arrived.attachments or ())]
             offers = [*others[: self.plan.position], offer, *others[self.plan.position :]]
             self.offers = dict(zip(self.plan.machines, offers, strict=False))
         self.is_certain = self._arrived.is_certain

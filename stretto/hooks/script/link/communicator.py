@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from ...encoding import decode, encode
+from ...encoding import FrameReader, encode_frame
 from ...messages.transfers import Arrived, Request
 
 _READ_BYTES: Final = 1 << 16
@@ -27,12 +27,12 @@ class CommunicatorPort:
         self._socket.settimeout(None)
         self._readable = select.poll()
         self._readable.register(self._socket, select.POLLIN)
-        self._unread = b""
+        self._frames = FrameReader()
         self.is_gone = False
 
     def send(self, requests: Sequence[Request]) -> None:
         with suppress(OSError):  # (the next read shows it)
-            self._socket.sendall(b"".join(encode(request) + b"\n" for request in requests), socket.MSG_NOSIGNAL)
+            self._socket.sendall(b"".join(map(encode_frame, requests)), socket.MSG_NOSIGNAL)
 
     def wait(self, seconds: float) -> bool:
         """Return whether there is something to receive."""
@@ -46,8 +46,7 @@ class CommunicatorPort:
         except OSError:
             data = b""
         self.is_gone = not data
-        *lines, self._unread = (self._unread + data).split(b"\n")
-        return [*map(decode, lines)]
+        return self._frames.read(data)
 
     def close(self) -> None:
         self._socket.close()
