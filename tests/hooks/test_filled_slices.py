@@ -255,8 +255,9 @@ def test_a_later_comparison_ends_the_slices():
         (lambda: Script(lambda m, b: m(torch.tensor(b.x.tolist())).square().mean()), "Python or NumPy"),
     ],
 )
-def test_what_cannot_be_compared_gets_slices_but_no_claim(script, reason):
-    machine = Machine(script(), 0, fills=True)
+def test_what_cannot_be_compared_gets_slices_only_on_request_and_then_no_claim(script, reason):
+    assert_whole(script(), reason)
+    machine = Machine(script(), 0, fills=True, allows_short=True)
     assert machine.slices[2] and reason in machine.deviation.details[0]
 
 
@@ -274,8 +275,8 @@ def test_a_model_that_counts_in_an_object_is_not_called_again():
             self.calls += 1
             return x
 
-    machine = Machine(with_model(schedule := Schedule()), 0, fills=True)
-    assert schedule.calls == 6 and "changes Model.inner" in machine.deviation.details[0]
+    assert_whole(with_model(schedule := Schedule()), "changes Model.inner")
+    assert schedule.calls == 6
 
 
 def test_noise_between_two_passes_is_repeated_too():

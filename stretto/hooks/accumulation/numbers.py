@@ -92,9 +92,8 @@ class StepNumbers:
     def pack(self) -> bytes:
         own = {place: numbers for place in self._own if (numbers := self._passes[place]) is not None}
         with without_modes():
-            return json.dumps(
-                {place: [x.item() for x in numbers.values.values()] for place, numbers in own.items()}
-            ).encode()
+            values = {place: [x.item() for x in numbers.values.values()] for place, numbers in own.items()}
+        return json.dumps(values).encode()
 
     def correct(self, texts: list[bytes]) -> None:
         """Take what :meth:`pack` has returned on all machines. A lost machine's estimates stay as they are."""

@@ -57,6 +57,11 @@ class Findings:
         return any(one.is_masked for known in self._losses.values() for one in known.values())
 
     @property
+    def unchecked(self) -> str:
+        """Why no comparison vouches for the slices of a loss, as a clause; empty if all have passed one."""
+        return next((one.unchecked for known in self._losses.values() for one in known.values() if one.unchecked), "")
+
+    @property
     def has_sums(self) -> bool:
         return any(one.has_sums for known in self._losses.values() for one in known.values())
 

@@ -142,6 +142,8 @@ class PlainLoop:
         findings.fills_table |= trace.longest_table >= samples
         if tables or findings.fills_table:
             findings.note_table()
+        if self.is_plain() and not self._allows_short:
+            findings.fill_obstacle = findings.fill_obstacle or findings.unchecked
 
     def _watch_replay(self) -> None:
         """A replay would fill the table that the loss reads with the outputs of other weights."""
