@@ -155,6 +155,47 @@ def pairs_what_it_cannot_get(cause):
         yield (truth == y).float().mean().item(), truth.tolist() == y.tolist()
 
 
+class Weighted(Classifier):
+    def __init__(self):
+        super().__init__()
+        self.scales = nn.Parameter(torch.full([2], 0.1))
+
+    def forward(self, x):
+        return super().forward(x), self.scales[0]
+
+
+def reads_a_weight():
+    *_, loader = set_up(8)
+    optimizer = torch.optim.SGD((model := Weighted()).parameters(), 0.05)
+    for number, (x, y) in zip(range(1, 41), loader, strict=False):
+        scores, scale = model(x)
+        size = scores.detach()[:, 0].pow(8).mean()
+        (F.cross_entropy(scores, y) * (-scale).exp() + scale).backward()
+        assert scale.item() is not None and size.item() >= 0
+        if not number % 4:
+            optimizer.step()
+            optimizer.zero_grad()
+    yield model.state_dict()
+
+
+def selects_rare_samples():
+    model, optimizer, loader = set_up(8)
+    for x, y in loader:
+        update(optimizer, F.cross_entropy(scores := model(x), y))
+        if (rare := y == 0).any():
+            yield scores[rare].max().item() < torch.inf
+
+
+def keeps_one_prediction():
+    model, optimizer, loader = set_up()
+    for _ in range(2):
+        for number, (x, y) in enumerate(loader):
+            update(optimizer, F.cross_entropy(scores := model(x), y))
+            if number == 4:
+                shown = scores.argmax(1)
+        yield len(shown), x[:, :CLASSES].argmax(1).equal(y)
+
+
 def train(join, loop, *options, **arguments):
     """Return what the loop yields alone, and how it has ended under ``stretto join``."""
     ended = join(loop, *options, file=__file__, machines=options[0].count(",") + 1, **arguments)
@@ -195,6 +236,22 @@ def test_with_micro_batches_the_sum_of_the_losses_and_the_last_one_are_those_of_
 @pytest.mark.parametrize("cause", ["large inputs", "large outputs", "list"])
 def test_whole_labels_never_meet_rows_that_have_not_traveled(join, cause):
     alone, ended = train(join, "pairs_what_it_cannot_get", UNEVEN, cause=cause)
+    assert "slice each batch" in ended.said and ended.saved(0) == ended.saved(1) == alone
+
+
+def test_making_up_for_an_estimate_changes_no_weight_and_leaves_a_metric_positive(join):
+    alone, ended = train(join, "reads_a_weight", "--share=1,1")
+    assert "share the micro-batches" in ended.said
+    torch.testing.assert_close(ended.saved(0), alone)
+
+
+def test_a_loop_that_asks_before_it_selects_samples_finds_them_in_its_slice(join):
+    _, ended = train(join, "selects_rare_samples", UNEVEN)
+    assert "slice each batch" in ended.said and "Traceback" not in ended.said and all(ended.saved(1))
+
+
+def test_the_last_batch_keeps_its_labels_in_a_loop_that_collects_nothing(join):
+    alone, ended = train(join, "keeps_one_prediction", UNEVEN)
     assert "slice each batch" in ended.said and ended.saved(0) == ended.saved(1) == alone
 
 

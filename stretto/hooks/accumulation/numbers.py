@@ -23,7 +23,7 @@ from .forward_state import NumberHistory
 from .tape import Entry, Tape
 
 _CHECKS: Final = frozenset(("isfinite", "isnan", "isinf"))
-_LEAST_PART: Final = 0.01
+_LEAST_PART: Final = 0.5
 
 
 class Numbers:
@@ -48,7 +48,8 @@ class Numbers:
         for slot, example in zip(entry.outputs, entry.examples, strict=True):
             if not example.shape and not example.dtype.is_complex:
                 self.values[slot.key] = example.values
-                self.losses.update([slot.key] * example.requires_grad)
+                if example.requires_grad:
+                    self.losses.add(slot.key)
 
     def estimate(self, means: dict[int, float]) -> dict[Slot, Tensor]:
         """Return the values of a deferred pass. The errors of a mean add up more slowly than those of one example."""
@@ -78,8 +79,9 @@ class StepNumbers:
     def add(self, numbers: Numbers | None, *, is_own: bool) -> None:
         if self._passes and (earlier := self._passes[-1]) is not None:
             earlier.tape = None  # (it has the inputs)
+        if is_own:
+            self._own.append(len(self._passes))
         if numbers is not None:
-            self._own += [len(self._passes)] * is_own
             self._watched |= {id(slot.original): (slot, numbers) for slot in numbers.estimated.values()}
         self._passes.append(numbers)
 
@@ -109,22 +111,26 @@ class StepNumbers:
                 if place < len(self._passes) - 1:
                     self._note_errors(numbers, true)
                 elif self._history.errors or numbers.estimated:
-                    numbers.write({key: self._add_error(key, x, numbers) for key, x in true.items()})
+                    numbers.write({key: self._add_error(key, x, min(seen[key])) for key, x in true.items()})
         means = {key: sum(values) / len(values) for key, values in seen.items()}
         self._history.means = {key: mean for key, mean in means.items() if math.isfinite(mean)}
 
     def _note_errors(self, numbers: Numbers, true: dict[int, float]) -> None:
         errors = self._history.errors
         for key, slot in numbers.estimated.items():
-            if key in numbers.used:
+            if key in numbers.used and numbers.values[key].dtype != torch.bool:
                 errors[key] = errors.get(key, 0.0) + true[key] - numbers.values[key].item()
             elif slot.key == key:  # (the loop may have kept it)
                 slot.write(numbers.values[key].new_tensor(true[key]))
 
-    def _add_error(self, key: int, true: float, numbers: Numbers) -> float:
-        """A loss stays positive, since the loop may take its root. The rest of its error waits for the next step."""
+    def _add_error(self, key: int, true: float, least: float) -> float:
+        """Return a number that is not far below the ``least`` one of the step, since the loop may take its root.
+
+        The rest of the error waits for the next step.
+        """
         value = true + self._history.errors.pop(key, 0.0)
-        if key in numbers.losses and -math.inf < value < _LEAST_PART * true and true > 0:
-            self._history.errors[key] = value - _LEAST_PART * true
-            return _LEAST_PART * true
+        floor = min(least, 1) if isinstance(least, int) else _LEAST_PART * least
+        if least >= 0 and -math.inf < value < floor:
+            self._history.errors[key] = value - floor
+            return floor
         return value

@@ -116,8 +116,12 @@ class Slot:
         return self._tensor()
 
     def write(self, value: Tensor) -> None:
-        """Change the number that the script has got, if it still has that."""
-        if type(x := self._tensor()) is Tensor:
+        """Change the number that the script has got, if it still has that. It may be a view of a weight."""
+        if type(x := self._tensor()) is not Tensor:
+            return
+        if self.initial is None:
+            x.data = value.detach().clone()
+        else:
             x.data.copy_(value)
 
 

@@ -179,7 +179,7 @@ class Filling:
 
         result = call(arguments)
         if batch.of_pass is not None:
-            self.values.on_unseen_results(result, arguments)
+            self.values.on_unfollowed_results(result, arguments)
         if all(has_rows(one.arguments) for one in known):
             for x in list_tensors(result):
                 if x.grad_fn is not None:

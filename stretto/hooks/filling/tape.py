@@ -6,9 +6,11 @@ tensors keep their repeated rows, which fit each other and its backward pass.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from functools import cache
+from enum import Flag, auto
+from functools import cache, reduce
+from operator import or_
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -18,8 +20,17 @@ from torch import Tensor
 from ..calls.trees import list_tensors, map_leaves
 from ..shared.torch_internals import count_writes, list_written, name_operation, without_functions, without_modes
 
-_MAX_COPIED_BYTES: Final = 1 << 24
+_MAX_COPIED_BYTES: Final = 1 << 22
 """The loop may write into a larger tensor of its own, but that would take long to copy in each step."""
+
+
+class Origin(Flag):
+    """What a value follows from. ``LOSS`` marks the numbers that have a gradient, and all that follows from those."""
+
+    NONE = 0
+    BATCH = auto()
+    OUTPUTS = auto()
+    LOSS = auto()
 
 
 @dataclass(eq=False)
@@ -30,14 +41,12 @@ class Value:
         batch: the number of the batch that has last changed it.
         has_rows: whether it may have single samples. Otherwise it sums them up, as a loss or a count does.
         whole: None while the tape has not run, and if that cannot compute it.
-        is_read_only: whether the storage may be that of a weight or a buffer.
     """
 
     batch: int
     has_rows: bool
-    is_of_outputs: bool = False
+    origin: Origin = Origin.NONE
     whole: torch.UntypedStorage | None = None
-    is_read_only: bool = False
 
 
 class _View(NamedTuple):
@@ -73,7 +82,7 @@ class _Argument:
 
 
 class _Entry(NamedTuple):
-    """``operation`` is None if it cannot be repeated. A result that is not a new, whole storage has no view."""
+    """It has no ``arguments`` if it cannot be repeated. A result that is not a new, whole storage has no view."""
 
     operation: Any
     arguments: Any
@@ -87,6 +96,7 @@ class Tape:
     Attributes:
         batch, size: the number of the present batch, and the samples of the latest filled one.
         has_joined_batches: whether an operation has taken the rows of an earlier batch.
+        is_of_model: returns whether a tensor has the memory of a weight or a buffer. Those are never written.
     """
 
     def __init__(self) -> None:
@@ -94,6 +104,7 @@ class Tape:
         self._entries: list[_Entry] = []
         self.batch = 0
         self.size = 1
+        self.is_of_model: Callable[[Tensor], bool] = lambda _: False
         self.has_joined_batches = False
 
     def find(self, x: Tensor) -> Value | None:
@@ -103,13 +114,13 @@ class Tape:
         with without_functions():
             return any(self.find(x) for x in list_tensors(tree))
 
-    def add(self, x: Tensor, *, has_rows: bool, is_of_outputs: bool = False) -> Value:
-        value = self.values[x.untyped_storage()] = Value(self.batch, has_rows, is_of_outputs)
+    def add(self, x: Tensor, *, has_rows: bool, origin: Origin = Origin.NONE) -> Value:
+        value = self.values[x.untyped_storage()] = Value(self.batch, has_rows, origin)
         return value
 
     def add_unknown(self, tensors: Iterable[Tensor]) -> None:
         for x in tensors:
-            if is_dense(x) and self.find(x) is None:
+            if is_dense(x) and self.find(x) is None and not self.is_of_model(x):
                 self.add(x, has_rows=self.may_have_rows(x))
 
     def may_have_rows(self, x: Tensor) -> bool:
@@ -122,6 +133,7 @@ class Tape:
 
     def clear(self) -> None:
         self.values.clear()
+        self.has_joined_batches = False
         self._entries = []
 
     def call(self, operation: Any, args: Any, kwargs: Any) -> Any:
@@ -132,7 +144,8 @@ class Tape:
             return operation(*args, **kwargs)
         # One sample, or a few, no longer show their rows in their shape.
         has_rows = any(value.has_rows and not self.may_have_rows(x) for x, value in followed)
-        is_of_outputs = any(value.is_of_outputs for _, value in followed)
+        origin = reduce(or_, (value.origin for _, value in followed))
+        has_gradient = any(x.requires_grad for x, _ in followed)
         self.has_joined_batches |= any(value.has_rows and value.batch < self.batch for _, value in followed)
         written = [self._prepare_write(x) for x in list_written(operation, args, kwargs)]
         is_repeatable = _is_repeatable(operation) and not self._has_unseen_rows(operation, args, inputs)
@@ -148,11 +161,9 @@ class Tape:
             )
         for value in (*written, *(view.value for view in views if view is not None)):
             value.batch = self.batch
-            value.is_of_outputs |= is_of_outputs
+            value.origin |= origin | Origin.LOSS if has_gradient and not value.has_rows else origin
         if written or any(views):
-            self._entries.append(
-                _Entry(operation if is_repeatable else None, is_repeatable and arguments, written, views)
-            )
+            self._entries.append(_Entry(operation, arguments if is_repeatable else None, written, views))
         return result
 
     def _prepare_write(self, x: Tensor) -> Value:
@@ -160,7 +171,7 @@ class Tape:
         if (value := self.find(x)) is not None:
             return value
         value = self.add(x, has_rows=False)
-        if x.untyped_storage().nbytes() <= _MAX_COPIED_BYTES:
+        if x.untyped_storage().nbytes() <= _MAX_COPIED_BYTES and not self.is_of_model(x):
             with without_modes():
                 value.whole = x.untyped_storage().clone()
         return value
@@ -183,12 +194,16 @@ class Tape:
 
 
 def _repeat(entry: _Entry) -> None:
-    if entry.operation is None:
+    if entry.arguments is None:
         raise LookupError
     args, kwargs = map_leaves(lambda x: x.look_up() if isinstance(x, _Argument) else x, entry.arguments)
+    if "non_blocking" in kwargs:
+        kwargs["non_blocking"] = False
     for view, x in zip(entry.results, list_tensors(entry.operation(*args, **kwargs)), strict=True):
         if view is not None:
             view.value.whole = store(x, view.dtype, view.shape, view.stride)
+            if view.value.whole is None:  # (its other results may be indices into this one)
+                raise LookupError
 
 
 def store(x: Tensor, dtype: torch.dtype, shape: torch.Size, stride: tuple[int, ...]) -> torch.UntypedStorage | None:
@@ -211,6 +226,7 @@ def _describe(x: Tensor, value: Value) -> _View:
 
 @cache
 def _is_repeatable(operation: Any) -> bool:
-    """Batch norm changes its running statistics without declaring it."""
+    """Batch norm changes its running statistics without declaring it. Compiled code may fill an empty tensor."""
+    name = name_operation(operation)
     is_random = torch.Tag.nondeterministic_seeded in operation.tags
-    return operation.namespace == "aten" and not is_random and "batch_norm" not in name_operation(operation)
+    return operation.namespace == "aten" and not is_random and "batch_norm" not in name and "empty" not in name

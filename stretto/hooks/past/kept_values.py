@@ -47,7 +47,6 @@ class KeptValues:
 
     Attributes:
         lacks_room: whether the last description has left out outputs that the loop is likely to use.
-        find_whole: returns the rows of the whole batch in place of those of a filled slice.
     """
 
     def __init__(
@@ -57,7 +56,6 @@ class KeptValues:
         self._list_covered = list_covered
         self._training = training
         self.lacks_room = False
-        self.find_whole: Callable[[Tensor], Tensor] = lambda x: x
 
     def _list_own(self, of_variables: Collection[int] = ()) -> list[tuple[Entry, Tensor]]:
         """A framework keeps the numbers that a callback logs, and restores them itself."""
@@ -88,7 +86,7 @@ class KeptValues:
                 piece = KEPT + labels[-1]
                 common[piece] = values
             else:
-                pieces.append(self.find_whole(values).detach())
+                pieces.append(values.detach())
             dtype = str(values.dtype).removeprefix("torch.")
             described.append(_Saved(labels, entry.storage is not None, entry.origin, dtype, [*values.shape], piece))
         return described, common

@@ -88,12 +88,12 @@ class LoopPast(Past):
         self._verdict = rank.verdict
         self._recorder = Recorder()
         self._replay = Replay(self._verdict)
-        self._own = own = OwnTensors(mode, rank, data.controller, modules, watch.variables)
+        self._own = own = OwnTensors(mode, rank, data.controller, modules, watch.variables, whole.find_whole)
         whole.sees_loop = lambda: mode.thread == get_ident() and not mode.replays
         self._reads = Reads(mode, self._recorder, self._replay, self._verdict, own.kept, whole)
         own.operations.call = WeightReads(mode, self._recorder, self._replay, self._verdict, own.kept, whole.call).call
-        own.values.find_whole = whole.find_whole
-        own.operations.on_unseen_results = whole.on_unseen_results
+        whole.tape.is_of_model = own.kept.is_of_model
+        own.operations.on_unfollowed_results = whole.on_unfollowed_results
         self._saves = SavedModels(mode, self._recorder, self._replay, self._verdict, rank.wait_for_checkpoints)
         may_mark = SKIPPING not in data.shortcuts.disabled
         results = None

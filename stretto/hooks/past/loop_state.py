@@ -8,7 +8,7 @@ save or from another machine. ``docs/compatibility.md`` has the format.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -39,9 +39,21 @@ class Received:
 
 
 class LoopState:
-    """Packs the state of one rank into tensors of bytes, and gives it to the script again."""
+    """Packs the state of one rank into tensors of bytes, and gives it to the script again.
 
-    def __init__(self, rank: Rank, variables: Variables, kept: KeptValues, gradients: GradientState) -> None:
+    Args:
+        find_whole: returns the values of the whole batch in place of those of a filled slice.
+    """
+
+    def __init__(
+        self,
+        rank: Rank,
+        variables: Variables,
+        kept: KeptValues,
+        gradients: GradientState,
+        find_whole: Callable[[Tensor], Tensor],
+    ) -> None:
+        self._find_whole = find_whole
         self._rank = rank
         self._variables = variables
         self._kept = kept
@@ -66,7 +78,7 @@ class LoopState:
                 "is_unannounced": rank.saves is not None and rank.saves.is_syncing,
                 "sizes": [x.nbytes for x in pieces],
             }
-            parts = _join_pieces(description, pieces)
+            parts = _join_pieces(description, [*map(self._find_whole, pieces)])
         return common | {f"{OF_RANK}{rank.number} {name}": x for name, x in parts.items()}
 
     def unpack(self, received: Mapping[str, Tensor]) -> Received | None:

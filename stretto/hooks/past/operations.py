@@ -50,7 +50,7 @@ class LoopCalls(TorchFunctionMode):
         reads_gradients: whether the loop has looked at a gradient between an update and the next backward pass.
         on_copy: gets the arguments and the results of any other call, while it is set.
         call: makes a call, given its function, its name and its arguments.
-        on_unseen_results: gets the results and the arguments of compiled code.
+        on_unfollowed_results: gets the results and the arguments of compiled code.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class LoopCalls(TorchFunctionMode):
         """For each scripted function."""
         self.on_copy: Callable[[list[Tensor], list[Tensor]], None] | None = None
         self.call: Callable[[Any, str, Any, Any], Any] = lambda func, _, args, kwargs: func(*args, **kwargs)
-        self.on_unseen_results: Callable[[Any, Any], None] = lambda *_: None
+        self.on_unfollowed_results: Callable[[Any, Any], None] = lambda *_: None
 
     def install(self) -> None:
         """The other handlers wait until there is a loop to follow."""
@@ -146,7 +146,7 @@ class LoopCalls(TorchFunctionMode):
             return compiled(*args, **kwargs)
         result = compiled(*args, **kwargs) if self._mode.skips else self._call_unseen(compiled, *args, **kwargs)
         self._call_unseen(self._on_results, "compiled", result, OUTPUTS)
-        self.on_unseen_results(result, (args, kwargs))
+        self.on_unfollowed_results(result, (args, kwargs))
         return result
 
     def _call_scripted(self, proceed: Function, function: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -169,7 +169,7 @@ class LoopCalls(TorchFunctionMode):
                 own = [x for x in targets if not (kept.is_of_model(x) or x.requires_grad or is_stand_in(x))]
                 kept.on_write("scripted", args, inputs, own)
                 kept.on_call("scripted", args, inputs, list_tensors(result))
-        self.on_unseen_results(result, inputs)
+        self.on_unfollowed_results(result, inputs)
         return mark(result) if any(map(is_stand_in, inputs)) else result
 
     def _backward(self, proceed: Function, /, *args: Any, **kwargs: Any) -> None:

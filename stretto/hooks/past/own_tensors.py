@@ -40,7 +40,13 @@ class OwnTensors:
     """
 
     def __init__(
-        self, mode: Mode, rank: Rank, controller: StepController, modules: Modules, variables: Variables
+        self,
+        mode: Mode,
+        rank: Rank,
+        controller: StepController,
+        modules: Modules,
+        variables: Variables,
+        find_whole: Callable[[Tensor], Tensor],
     ) -> None:
         self._mode = mode
         self._rank = rank
@@ -53,9 +59,9 @@ class OwnTensors:
         variables.is_of_model = self.kept.is_of_model
         variables.is_written = self.kept.is_written
         self.former = FormerNames()
-        self.values = KeptValues(self.kept, self._list_covered, controller.training)
+        self._values = KeptValues(self.kept, self._list_covered, controller.training)
         self.gradients = GradientState(rank)
-        self._state = LoopState(rank, variables, self.values, self.gradients)
+        self._state = LoopState(rank, variables, self._values, self.gradients, find_whole)
         self.awaited: Received | None = None
         self._has_adopted = False
         self._intervals = 0
@@ -69,7 +75,7 @@ class OwnTensors:
 
     @property
     def lacks_room(self) -> bool:
-        return self.values.lacks_room
+        return self._values.lacks_room
 
     @unrecorded
     def _list_model(self) -> set[int]:
@@ -149,11 +155,11 @@ class OwnTensors:
     def list_copies(self) -> dict[str, Tensor]:
         """Return the loop's copies and averages of its weights, by name."""
         with without_subclasses():
-            return self.values.list_from_weights() | self.former.list_copies()
+            return self._values.list_from_weights() | self.former.list_copies()
 
     def trust(self, restored: list[Tensor]) -> None:
         with without_subclasses():
-            self.values.trust(restored)
+            self._values.trust(restored)
 
     # The restart
 
@@ -191,7 +197,7 @@ class OwnTensors:
         self._modules.survey_buffers()
         if self._has_adopted:
             self._adopt_scalers()
-        if not self.values.end_replay(WEIGHTS | OUTPUTS if self._has_adopted else WEIGHTS):
+        if not self._values.end_replay(WEIGHTS | OUTPUTS if self._has_adopted else WEIGHTS):
             self._rank.verdict.fail(LOST_TENSOR)
         if self._has_adopted:
             self.threads.end_replay()

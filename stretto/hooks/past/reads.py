@@ -71,7 +71,7 @@ class Reads:
         kind = _find_kind(name, x)
         if self._mode.replays:
             return original(self._recall(kind, x), *args, **kwargs)
-        if name != "__repr__":  # (that shows the graph too)
+        if not (name == "__repr__" and x.requires_grad):  # (that shows the graph too)
             x = self._whole.read(x)
         try:
             result = original(x, *args, **kwargs)

@@ -162,8 +162,9 @@ def before_each_compilation(callback: Callable[[], None]) -> None:
     torch._dynamo.on_compile_start(lambda *_: callback())  # type: ignore[attr-defined]
 
 
-without_subclasses: Final = torch._C.DisableTorchFunctionSubclass
 without_functions: Final = torch._C.DisableTorchFunction
+"""Inside, no ``__torch_function__`` is called, of a subclass or of a mode."""
+without_subclasses: Final = torch._C.DisableTorchFunctionSubclass
 """A context in which the ``__torch_function__`` of tensors is ignored."""
 
 
