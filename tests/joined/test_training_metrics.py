@@ -122,7 +122,7 @@ def has_two_passes():
     for x, y in loader:
         scores = model(x)
         real, fake = critic(F.one_hot(y, CLASSES).float()), critic(scores.detach())
-        update(of_critic, first := F.softplus(-real).mean() + F.softplus(fake).mean())
+        update(of_critic, first := F.binary_cross_entropy(real.sigmoid(), torch.ones(len(y), 1)) + fake.mean())
         seen = real.sigmoid().mean().item()
         update(optimizer, second := F.softplus(-critic(scores)).mean())
         yield first.item(), seen, second.item()

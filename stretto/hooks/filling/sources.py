@@ -9,6 +9,7 @@ import io
 import json
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -18,7 +19,7 @@ from ..calls.trees import list_children
 from ..shared.dtypes import from_bytes, to_bytes
 from .layouts import Layout
 from .rows import Rows
-from .tape import Value, store
+from .tape import View
 
 MAX_BATCH_BYTES: Final = 1 << 16
 """Of one tensor of the whole batch. Labels fit, and most inputs do not."""
@@ -37,24 +38,19 @@ class Part(NamedTuple):
 class Source(NamedTuple):
     """A tensor of the script that waits for the other machines' rows. A single number has no ``rows``."""
 
-    value: Value
+    view: View
     rows: Rows | None
-    like: Tensor
-    device: torch.device
 
-    def assemble(self, key: str, parts: list[Part]) -> torch.UntypedStorage | None:
-        """Return None if the parts do not fit each other, as sequences with different padding do."""
-        try:
+    def assemble(self, key: str, parts: list[Part]) -> None:
+        """It stays unknown if the parts do not fit each other, as sequences with different padding do not."""
+        with suppress(LookupError, RuntimeError):
             pieces = [(part.tensors[key], part.stop - part.start) for part in parts]
             if (rows := self.rows) is None:
                 mean = sum(x.double() * samples for x, samples in pieces) / parts[-1].stop
-                whole = torch.as_tensor(mean).to(self.like.dtype)
+                self.view.store(torch.as_tensor(mean).to(self.view.dtype))
             else:
                 split = [x.unflatten(rows.dim, (rows.outer, samples, rows.inner)) for x, samples in pieces]
-                whole = torch.cat(split, rows.dim + 1).flatten(rows.dim, rows.dim + 2)
-        except (KeyError, RuntimeError):
-            return None
-        return store(whole.to(self.device), self.like.dtype, self.like.shape, self.like.stride())
+                self.view.store(torch.cat(split, rows.dim + 1).flatten(rows.dim, rows.dim + 2))
 
 
 class OwnRows:

@@ -49,7 +49,7 @@ class Value:
     whole: torch.UntypedStorage | None = None
 
 
-class _View(NamedTuple):
+class View(NamedTuple):
     """A tensor of the script, without its data."""
 
     value: Value
@@ -57,18 +57,30 @@ class _View(NamedTuple):
     offset: int
     shape: torch.Size
     stride: tuple[int, ...]
+    storage_bytes: int
+    device: torch.device
 
     def look_up(self) -> Tensor:
         if (whole := self.value.whole) is None:
             raise LookupError
         return torch.empty(0, dtype=self.dtype, device=whole.device).set_(whole, self.offset, self.shape, self.stride)
 
+    def store(self, x: Tensor) -> None:
+        """Make a new tensor the whole value. It must lie in its storage as the script's does."""
+        if (x.dtype, x.shape) != (self.dtype, self.shape):
+            raise LookupError
+        if describe(x, self.value) == self:
+            self.value.whole = x.untyped_storage()
+        else:
+            self.value.whole = torch.zeros(self.storage_bytes, dtype=torch.uint8, device=self.device).untyped_storage()
+            self.look_up().copy_(x)
+
 
 class _Argument:
     """A tensor in an entry. It is no container, which a named tuple would be."""
 
     def __init__(self, x: Tensor, value: Value | None) -> None:
-        self._view = None if value is None else _describe(x, value)
+        self._view = None if value is None else describe(x, value)
         self._constant = x if value is None else None
         self._writes = count_writes(x)
 
@@ -82,12 +94,12 @@ class _Argument:
 
 
 class _Entry(NamedTuple):
-    """It has no ``arguments`` if it cannot be repeated. A result that is not a new, whole storage has no view."""
+    """It has no ``arguments`` if it cannot be repeated. A result without a new storage has no view."""
 
     operation: Any
     arguments: Any
     written: list[Value]
-    results: list[_View | None]
+    results: list[View | None]
 
 
 class Tape:
@@ -129,7 +141,7 @@ class Tape:
     def look_up(self, x: Tensor) -> Tensor | None:
         """Return what this tensor would be in the script alone, if the tape has computed that."""
         value = self.find(x)
-        return None if value is None or value.whole is None else _describe(x, value).look_up()
+        return None if value is None or value.whole is None else describe(x, value).look_up()
 
     def clear(self) -> None:
         self.values.clear()
@@ -152,13 +164,11 @@ class Tape:
         arguments = map_leaves(lambda x: _Argument(x, self.find(x)) if isinstance(x, Tensor) else x, (args, kwargs))
 
         result = operation(*args, **kwargs)
-        views: list[_View | None] = []
+        views: list[View | None] = []
         for x in list_tensors(result):
             is_new = is_dense(x) and self.find(x) is None
             value = self.add(x, has_rows=has_rows or self.may_have_rows(x)) if is_new else None
-            views.append(
-                _describe(x, value) if value is not None and x.nbytes == x.untyped_storage().nbytes() else None
-            )
+            views.append(None if value is None else describe(x, value))
         for value in (*written, *(view.value for view in views if view is not None)):
             value.batch = self.batch
             value.origin |= origin | Origin.LOSS if has_gradient and not value.has_rows else origin
@@ -201,18 +211,7 @@ def _repeat(entry: _Entry) -> None:
         kwargs["non_blocking"] = False
     for view, x in zip(entry.results, list_tensors(entry.operation(*args, **kwargs)), strict=True):
         if view is not None:
-            view.value.whole = store(x, view.dtype, view.shape, view.stride)
-            if view.value.whole is None:  # (its other results may be indices into this one)
-                raise LookupError
-
-
-def store(x: Tensor, dtype: torch.dtype, shape: torch.Size, stride: tuple[int, ...]) -> torch.UntypedStorage | None:
-    """Return a storage in which a new tensor lies as the script's does; None if that has another shape."""
-    if (x.dtype, x.shape) != (dtype, shape):
-        return None
-    if x.stride() != stride or x.untyped_storage().nbytes() != x.nbytes:
-        x = x.new_empty_strided(shape, stride).copy_(x)
-    return x.untyped_storage()
+            view.store(x)
 
 
 def is_dense(x: Tensor) -> bool:
@@ -220,8 +219,8 @@ def is_dense(x: Tensor) -> bool:
     return not is_wrapper and x.layout is torch.strided and not (x.is_meta or x.is_nested)
 
 
-def _describe(x: Tensor, value: Value) -> _View:
-    return _View(value, x.dtype, int(x.storage_offset()), x.shape, x.stride())
+def describe(x: Tensor, value: Value) -> View:
+    return View(value, x.dtype, int(x.storage_offset()), x.shape, x.stride(), x.untyped_storage().nbytes(), x.device)
 
 
 @cache

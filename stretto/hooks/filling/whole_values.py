@@ -37,7 +37,7 @@ from ..shared.unrecorded import unrecorded
 from .layouts import Layout, fits, list_rows
 from .rows import Fill, Rows
 from .sources import MAX_BATCH_BYTES, MAX_OUTPUT_BYTES, OwnRows, Source, list_tensors_with_rows, unpack
-from .tape import Origin, Tape, Value, is_dense
+from .tape import Origin, Tape, Value, describe, is_dense
 
 _FACTORIES: Final = frozenset(("arange", "eye", "full", "ones", "zeros"))
 """Their results may have the length of the batch, and yet depend on no sample."""
@@ -125,9 +125,9 @@ class WholeValues:
             return
         origin = Origin.BATCH if owner == _BATCH else Origin.OUTPUTS
         value = self.tape.add(x, has_rows=rows is not None, origin=origin if rows else origin | Origin.LOSS)
-        if x.nbytes == x.untyped_storage().nbytes() <= limit:
+        if x.nbytes <= limit and (rows is not None or find_base(x) is x):
             self._own.add(key, cut())
-            self._awaited[key] = Source(value, rows, torch.empty_like(x, device="meta"), x.device)
+            self._awaited[key] = Source(describe(x, value), rows)
 
     def on_unfollowed_results(self, results: Any, arguments: Any = None) -> None:
         """Call it after a function that the tape cannot repeat. Without ``arguments``, it has taken the batch."""
@@ -221,7 +221,7 @@ class WholeValues:
             self.drop()
             return False
         for key, source in self._awaited.items():
-            source.value.whole = source.assemble(key, parts)
+            source.assemble(key, parts)
         self._awaited = {}
         self._write_copies()
         return True
