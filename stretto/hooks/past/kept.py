@@ -11,10 +11,10 @@ their storage is labeled. What follows from batches and outputs may be a stand-i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
-from weakref import ref
+from weakref import WeakSet, ref
 
 import torch
 from torch import Tensor, UntypedStorage, nn
@@ -103,17 +103,17 @@ class KeptTensors:
     """The labels and origins of a loop's living tensors. Call its methods without subclasses.
 
     Args:
-        list_model: returns the ``id`` of each storage of the modules and of the optimizers.
+        list_model: returns the storages of the modules and of the optimizers.
         is_replaying: tells whether the script is in a step that the run has made without it.
 
     Attributes:
         reused: the calls whose results the loop goes on to use after the next update.
     """
 
-    def __init__(self, list_model: Callable[[], Collection[int]], is_replaying: Callable[[], bool]) -> None:
+    def __init__(self, list_model: Callable[[], Iterable[UntypedStorage]], is_replaying: Callable[[], bool]) -> None:
         self.is_replaying = is_replaying
         self._list_model = list_model
-        self._model: Collection[int] | None = None
+        self._model: WeakSet[UntypedStorage] | None = None  # (a new storage may get the id of a freed gradient)
         self._tensors: dict[int, Entry] = {}
         self._storages: dict[int, Entry] = {}
         self._recorded: dict[int, object] = {}
@@ -170,8 +170,8 @@ class KeptTensors:
     def is_of_model(self, x: Tensor) -> bool:
         """Return whether a tensor has the memory of a module or of an optimizer."""
         if self._model is None:
-            self._model = self._list_model()
-        return id(find_storage(x)) in self._model
+            self._model = WeakSet(self._list_model())
+        return find_storage(x) in self._model
 
     def is_written(self, x: Tensor) -> bool:
         """Return whether the loop changes the memory of a tensor in place."""

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, UntypedStorage
 
 from ..calls.trees import list_tensors
 from ..resuming.variables import Variables
@@ -78,14 +78,14 @@ class OwnTensors:
         return self._values.lacks_room
 
     @unrecorded
-    def _list_model(self) -> set[int]:
+    def _list_model(self) -> list[UntypedStorage]:
         with without_subclasses():
-            return identify_storages(self._list_model_tensors())
+            return [one for one in map(find_storage, self._list_model_tensors()) if one is not None]
 
     @unrecorded
     def _list_covered(self) -> set[int]:
         with without_subclasses():
-            return self._list_model() | identify_storages(self._modules.list_unreadable())
+            return identify_storages([*self._list_model_tensors(), *self._modules.list_unreadable()])
 
     def _list_model_tensors(self) -> Iterator[Tensor]:
         for one in self._modules:
