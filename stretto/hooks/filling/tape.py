@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor
 
-from ..calls.trees import list_tensors, map_leaves
+from ..calls.trees import list_tensors
 from ..shared.torch_internals import count_writes, list_written, name_operation, without_functions, without_modes
 
 _MAX_COPIED_BYTES: Final = 1 << 22
@@ -77,7 +77,7 @@ class View(NamedTuple):
 
 
 class _Argument:
-    """A tensor in an entry. It is no container, which a named tuple would be."""
+    """A tensor in an entry: a view of a value, or a constant that the loop must leave as it is."""
 
     def __init__(self, x: Tensor, value: Value | None) -> None:
         self._view = None if value is None else describe(x, value)
@@ -90,7 +90,7 @@ class _Argument:
         assert self._constant is not None
         if count_writes(self._constant) != self._writes:
             raise LookupError
-        return self._constant
+        return self._constant.detach()
 
 
 class _Entry(NamedTuple):
@@ -118,6 +118,10 @@ class Tape:
         self.size = 1
         self.is_of_model: Callable[[Tensor], bool] = lambda _: False
         self.has_joined_batches = False
+
+    @property
+    def has_entries(self) -> bool:
+        return bool(self._entries)
 
     def find(self, x: Tensor) -> Value | None:
         return self.values.get(x.untyped_storage()) if is_dense(x) else None
@@ -161,7 +165,7 @@ class Tape:
         self.has_joined_batches |= any(value.has_rows and value.batch < self.batch for _, value in followed)
         written = [self._prepare_write(x) for x in list_written(operation, args, kwargs)]
         is_repeatable = _is_repeatable(operation) and not self._has_unseen_rows(operation, args, inputs)
-        arguments = map_leaves(lambda x: _Argument(x, self.find(x)) if isinstance(x, Tensor) else x, (args, kwargs))
+        arguments = _map_arguments(lambda x: _Argument(x, self.find(x)), Tensor, args, kwargs)
 
         result = operation(*args, **kwargs)
         views: list[View | None] = []
@@ -193,7 +197,7 @@ class Tape:
         return any(self.find(x) is None and self.may_have_rows(x) for x in inputs)
 
     def run(self) -> None:
-        """Call it without modes and gradients, once the batch and the outputs have their values."""
+        """Call it without modes, once the batch and the outputs have their values."""
         entries, self._entries = self._entries, []
         for entry in entries:
             try:
@@ -203,10 +207,21 @@ class Tape:
                     value.whole = None
 
 
+def _map_arguments(function: Callable[[Any], Any], kind: type, args: Any, kwargs: Any) -> tuple[Any, Any]:
+    """Replace those of one kind. An ATen operation nests them only in lists, so this is quicker than a tree."""
+
+    def replace(x: Any) -> Any:
+        if isinstance(x, kind):
+            return function(x)
+        return [*map(replace, x)] if isinstance(x, (list, tuple)) else x
+
+    return replace(args), {name: replace(x) for name, x in kwargs.items()}
+
+
 def _repeat(entry: _Entry) -> None:
     if entry.arguments is None:
         raise LookupError
-    args, kwargs = map_leaves(lambda x: x.look_up() if isinstance(x, _Argument) else x, entry.arguments)
+    args, kwargs = _map_arguments(_Argument.look_up, _Argument, *entry.arguments)
     if "non_blocking" in kwargs:
         kwargs["non_blocking"] = False
     for view, x in zip(entry.results, list_tensors(entry.operation(*args, **kwargs)), strict=True):

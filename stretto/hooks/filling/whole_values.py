@@ -28,10 +28,11 @@ from ..intercept.patch import Function, assigned
 from ..shared.torch_internals import (
     TorchDispatchMode,
     find_base,
+    innermost_dispatch_mode,
     is_transforming,
     name_operation,
+    without_dispatch_modes,
     without_functions,
-    without_modes,
 )
 from ..shared.unrecorded import unrecorded
 from .layouts import Layout, fits, list_rows
@@ -47,10 +48,22 @@ _OFF: Final = b"off"
 """Tells the other machines that this one has only estimates, so that they do not wait for it."""
 
 
-@contextmanager
-def _own_work() -> Iterator[None]:
-    with without_modes(), unrecorded, torch.no_grad():
-        yield
+class _OwnWork:
+    """A context in which no mode and no recorder sees the operations. A step enters it often, so it is no generator."""
+
+    def __enter__(self) -> None:
+        self._functions = without_functions()
+        self._modes = None if innermost_dispatch_mode() is None else without_dispatch_modes()
+        self._functions.__enter__()
+        if self._modes is not None:
+            self._modes.__enter__()
+        unrecorded.depth += 1
+
+    def __exit__(self, *_: object) -> None:
+        unrecorded.depth -= 1
+        if self._modes is not None:
+            self._modes.__exit__(None, None, None)
+        self._functions.__exit__(None, None, None)
 
 
 class WholeValues:
@@ -95,17 +108,17 @@ class WholeValues:
         self._passes_left = passes
         self._has_masks = has_masks
         self._gives_rows &= all(rows.ndim for rows, _ in list_rows(layout, content))  # (a list stays repeated)
-        with _own_work():
+        with _OwnWork():
             for x, rows in list_tensors_with_rows(layout, content):
                 if rows is not None:
-                    self._await(_BATCH, x, rows, partial(rows.cut, x, fill), MAX_BATCH_BYTES)
+                    self._await(_BATCH, x, rows, partial(rows.cut, x.detach(), fill), MAX_BATCH_BYTES)
 
     def on_outputs(self, owner: str, layout: Layout, result: Any, filled: Any) -> None:
         """A model has returned ``result`` for the slice, and the loop gets ``filled``."""
         if self._own is None or not self._passes_left:
             self.on_unfollowed_results(filled)
             return
-        with _own_work():
+        with _OwnWork():
             pairs = zip(list_tensors_with_rows(layout, filled), list_tensors_with_rows(layout, result), strict=True)
             for (x, rows), (own, _) in pairs:
                 if self._is_source(owner, x, rows):
@@ -121,7 +134,7 @@ class WholeValues:
     def _await(self, owner: str, x: Tensor, rows: Rows | None, cut: Callable[[], Tensor], limit: int) -> None:
         assert self._own is not None
         key = self._own.name(owner)
-        if not is_dense(x) or self.tape.find(x) is not None or self.tape.is_of_model(x):
+        if not is_dense(x) or self.tape.find(x) is not None or (rows is None and self.tape.is_of_model(x)):
             return
         origin = Origin.BATCH if owner == _BATCH else Origin.OUTPUTS
         value = self.tape.add(x, has_rows=rows is not None, origin=origin if rows else origin | Origin.LOSS)
@@ -132,7 +145,7 @@ class WholeValues:
     def on_unfollowed_results(self, results: Any, arguments: Any = None) -> None:
         """Call it after a function that the tape cannot repeat. Without ``arguments``, it has taken the batch."""
         if self.tape.values and (arguments is None or self.tape.follows_any(arguments)):
-            with _own_work():
+            with _OwnWork():
                 self.tape.add_unknown(list_tensors(results))
 
     def end_batch(self, *, is_last: bool) -> None:
@@ -140,7 +153,7 @@ class WholeValues:
         if self._awaited:  # (it has skipped the batch)
             self.drop()
         if self.tape.values:
-            with _own_work():
+            with _OwnWork():
                 self._give_up_if_unknown()
                 self._write_numbers()
                 self._write_kept_rows(is_last=is_last)
@@ -174,7 +187,7 @@ class WholeValues:
         """Return what travels with this machine's gradients."""
         if self._own is None:
             return b"" if self._gives_numbers else _OFF
-        with _own_work():
+        with _OwnWork():
             return self._own.pack()
 
     @contextmanager
@@ -185,7 +198,7 @@ class WholeValues:
 
         def add(owner: str, layouts: list[Layout], tree: Any) -> None:
             layout = next((one for one in layouts if fits(one, tree, size)), {})
-            with _own_work():
+            with _OwnWork():
                 for x, rows in list_tensors_with_rows(layout, tree) if layout else ():
                     if self._is_source(owner, x, rows) and (key := whole.name(owner)) in self._awaited:
                         whole.add(key, x)
@@ -199,7 +212,7 @@ class WholeValues:
         """Take what has come with the sum of a backward pass's gradients, and give the ``loss`` its whole value."""
         if self._own is None:
             return
-        with _own_work():
+        with _OwnWork():
             if not self._receive(attachments):
                 return
             self._own.clear()
@@ -253,7 +266,7 @@ class WholeValues:
         """Return what a save has of this tensor. A loop that continues there has yet to compute its metrics."""
         if self._passes_left or not self.tape.values:
             return x
-        with _own_work():
+        with _OwnWork():
             self.tape.run()
             is_given = (value := self.tape.find(x)) is not None and (self._gives_rows or not value.has_rows)
             return whole if is_given and (whole := self.tape.look_up(x)) is not None else x
@@ -262,14 +275,14 @@ class WholeValues:
         """Return a copy of a number that has its whole value after the next backward pass; None if it has no other."""
         if not self.tape.values:
             return None
-        with _own_work():
+        with _OwnWork():
             if (value := self.tape.find(x)) is None or value.has_rows:
                 return None
-            copy: Tensor = self.tape.call(torch.ops.aten.clone.default, (x,), {})
-            self._copies.append(copy)
-            if not self._awaited:
-                self._write_copies()
-            return copy
+            if self._awaited:
+                self._copies.append(self.tape.call(torch.ops.aten.clone.default, (x.detach(),), {}))
+                return self._copies[-1]
+            self.tape.run()
+            return None if (whole := self.tape.look_up(x)) is None else whole.clone()
 
     def _write_copies(self) -> None:
         self.tape.run()
@@ -284,7 +297,7 @@ class WholeValues:
         """Return the tensor whose value the loop gets when it reads ``x``."""
         if not self.tape.values:
             return x
-        with _own_work():
+        with _OwnWork():
             if (value := self.tape.find(x)) is None:
                 return x
             whole = self._read_rows(x) if value.has_rows else self._read_number(x, value)
@@ -338,7 +351,7 @@ class WholeValues:
         return result
 
     def _add_constant(self, x: Tensor) -> None:
-        with _own_work():
+        with _OwnWork():
             if self._own is not None and is_dense(x) and self.tape.may_have_rows(x) and x.nbytes <= MAX_OUTPUT_BYTES:
                 self.tape.add(x, has_rows=True).whole = x.untyped_storage().clone()
 
@@ -350,8 +363,8 @@ class WholeValues:
             result = self.tape.call(operation, args, kwargs)
         if name_operation(operation) in _FACTORIES:  # (inside a module)
             self._add_constant(result)
-        elif not self._passes_left:
-            with _own_work():
+        elif not self._passes_left and self.tape.has_entries:
+            with _OwnWork():
                 self.tape.run()
         return result
 
