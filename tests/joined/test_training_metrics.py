@@ -79,6 +79,16 @@ def reads_before():
             update(optimizer, loss)
 
 
+def reads_on_one_machine():
+    """So does a loop that logs by its clock. Its scores are larger than the buffer of a socket."""
+    model, optimizer, loader = set_up(outputs=8000)
+    for x, y in loader:
+        loss = F.cross_entropy(scores := model(x), y)
+        if MACHINE in ("1", "alone"):
+            yield scores.square().mean().item()
+        update(optimizer, loss)
+
+
 def collects():
     model, optimizer, loader = set_up()
     for _ in range(2):
@@ -210,6 +220,12 @@ def test_with_uneven_slices_each_machine_reads_what_the_script_reads_alone(join,
     assert "slice each batch" in ended.said
     for machine in (0, 1):
         torch.testing.assert_close(ended.saved(machine), alone, rtol=1e-4, atol=1e-5)
+
+
+def test_a_read_before_the_backward_pass_needs_no_other_machine_to_make_it(join):
+    alone, ended = train(join, "reads_on_one_machine", "--share=1,1,1")
+    assert "slice each batch" in ended.said and len(ended.saved(1)) == len(alone) and not ended.saved(0)
+    assert "missed no sample" in ended.said and "restarted" not in ended.said
 
 
 def test_a_loss_that_the_model_returns_is_the_mean_over_all_slices(join):

@@ -117,7 +117,7 @@ class Slot:
 
     def write(self, value: Tensor) -> None:
         """Change the number that the script has got, if it still has that. It may be a view of a weight."""
-        if type(x := self._tensor()) is not Tensor:
+        if (x := self._tensor()) is None or type(x) is Tracked:
             return
         if self.initial is None:
             x.data = value.detach().clone()
