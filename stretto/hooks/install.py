@@ -56,6 +56,8 @@ from .shared.torch_internals import has_process_group
 from .takeover.whole_batch import WholeBatch
 from .turns.loop import TurnLoop
 
+_ESTIMATES = "Some training metrics are estimates from one machine's samples, because {}. Decide only by evaluations."
+
 
 def install() -> None:
     """Follow the optimizers, the modules and the data loaders of this process."""
@@ -170,9 +172,9 @@ def _install_features(
     resumption: Resumption | None,
 ) -> None:
     """Only turns import other features. All else that one needs of another is passed here."""
+    training = data.controller.training
 
     def is_plain() -> bool:
-        training = data.controller.training
         return not (training.recipe.framework or training.is_run_by_trainer or any(map(is_foreign, rank.optimizers)))
 
     def gather(place: str, own: str) -> list[str]:
@@ -181,7 +183,9 @@ def _install_features(
     def exchange(own: bytes) -> list[bytes]:
         return rank.gradients.exchange_early(own) or [*map(b64decode, gather("values", b64encode(own).decode()))]
 
-    values = WholeValues(exchange)
+    training.on_estimates = lambda clause: _say(_ESTIMATES.format(clause))
+    values = WholeValues(exchange, training.note_estimates)
+    values.on_collecting = data.slices.keep_last_whole
     rank.backward.pack_slice = values.pack
     rank.backward.on_slices = values.after_pass
     is_forced = settings.options.divide == "steps"

@@ -1,4 +1,4 @@
-"""Nothing checks all that a plain loop derives from its machine's samples and losses, so the run says so."""
+"""A run says if a plain loop may have decided by the samples and losses of only its own machine."""
 
 import pytest
 
@@ -22,7 +22,7 @@ def test_only_the_claim_for_a_plain_loop_depends_on_what_it_decides_by(has_own_l
     assert "the model is that of one machine" in claim and ("unless the loop decides by" in claim) == has_own_loop
 
 
-@pytest.mark.parametrize(("is_filled", "advice"), [(False, "do not decide by"), (True, "decide only by")])
-def test_a_plain_loop_that_gets_slices_is_told_what_to_decide_by(is_filled, advice):
+@pytest.mark.parametrize("is_filled", [False, True])
+def test_a_plain_loop_that_gets_short_slices_is_told_not_to_decide_by_them(is_filled):
     data = DataState(division=SLICES, recipe=Recipe(slices=8, is_filled=is_filled))
-    assert advice in describe_slices(Report(steps=2, data=data)).caveat
+    assert ("do not decide by" in describe_slices(Report(steps=2, data=data)).caveat) != is_filled

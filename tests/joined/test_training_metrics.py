@@ -1,6 +1,7 @@
 """A plain loop that shares its steps reads the metrics that it reads alone. This file is also the script."""
 
 import ast
+import csv
 import os
 import signal
 import sys
@@ -8,7 +9,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from support import forked
+from support import forked, scripted_policy
 from test_joined_runs import join as join
 from torch import nn
 from torch.nn import functional as F
@@ -100,6 +101,7 @@ def collects():
             tensors.append((scores.detach(), y))
             joined = torch.cat([joined, scores.detach()[:, 0]])
         yield numbers, labels, [torch.cat(column).tolist() for column in zip(*tensors, strict=True)], joined.tolist()
+        yield x[:, :CLASSES].argmax(1).equal(y)
 
 
 def gets_its_loss():
@@ -206,6 +208,47 @@ def keeps_one_prediction():
         yield len(shown), x[:, :CLASSES].argmax(1).equal(y)
 
 
+def lightning(accumulation, fails_at=None):
+    import lightning as L
+    import torchmetrics
+
+    model, _, loader = set_up(32 // accumulation)
+
+    class Module(L.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.model = model
+            self.accuracy = torchmetrics.Accuracy("multiclass", num_classes=CLASSES)
+            self.area = torchmetrics.AUROC("multiclass", num_classes=CLASSES)
+
+        def training_step(self, batch, _):
+            if self.global_step == fails_at and MACHINE == "1" and not Path("failed").exists():
+                Path("failed").touch()
+                os.kill(os.getpid(), signal.SIGKILL)
+            x, y = batch
+            loss = F.cross_entropy(scores := self.model(x), y)
+            self.log("loss", loss, on_step=True, on_epoch=True)
+            self.log("hits", (scores.argmax(1) == y).float().sum(), on_step=False, on_epoch=True, reduce_fx="sum")
+            self.log("size", scores.square().mean(), on_step=False, on_epoch=True, batch_size=32)
+            self.accuracy(scores, y)
+            self.log("accuracy", self.accuracy, on_step=True, on_epoch=True)
+            self.area.update(scores, y)
+            self.log("area", self.area, on_step=False, on_epoch=True)
+            return loss
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.05)
+
+    logger = L.pytorch.loggers.CSVLogger(MACHINE, version=0)
+    options = {"enable_checkpointing": False, "enable_progress_bar": False, "enable_model_summary": False}
+    trainer = L.Trainer(
+        max_epochs=3, accumulate_grad_batches=accumulation, logger=logger, log_every_n_steps=1, **options
+    )
+    trainer.fit(Module(), loader)
+    with open(Path(logger.log_dir, "metrics.csv")) as file:
+        yield from ({name: float(x) for name, x in row.items() if x} for row in csv.DictReader(file))
+
+
 def train(join, loop, *options, **arguments):
     """Return what the loop yields alone, and how it has ended under ``stretto join``."""
     ended = join(loop, *options, file=__file__, machines=options[0].count(",") + 1, **arguments)
@@ -217,9 +260,29 @@ def train(join, loop, *options, **arguments):
 @pytest.mark.parametrize("loop", ["reads_afterward", "reads_before", "collects", "uses_torchmetrics", "has_two_passes"])
 def test_with_uneven_slices_each_machine_reads_what_the_script_reads_alone(join, loop):
     alone, ended = train(join, loop, UNEVEN)
-    assert "slice each batch" in ended.said
+    assert "slice each batch" in ended.said and "estimates" not in ended.said and "unless the loop" not in ended.said
     for machine in (0, 1):
         torch.testing.assert_close(ended.saved(machine), alone, rtol=1e-4, atol=1e-5)
+
+
+@pytest.mark.parametrize(("accumulation", "shares"), [(1, UNEVEN), (4, "--share=1,1")])
+def test_the_logs_of_lightning_are_those_of_the_script_alone(join, accumulation, shares):
+    pytest.importorskip("lightning")
+    alone, ended = train(join, "lightning", shares, accumulation=accumulation)
+    assert "all-reduce the gradients" in ended.said and "estimates" not in ended.said
+    for machine in (0, 1):
+        torch.testing.assert_close(ended.saved(machine), alone, rtol=1e-4, atol=1e-5)
+
+
+@pytest.mark.parametrize("fails_at", [8, 17])
+def test_the_logs_of_lightning_stay_so_if_the_run_goes_back(join, monkeypatch, fails_at):
+    """After step 11, the logger has written its file anew, with the columns of an epoch."""
+    pytest.importorskip("lightning")
+    scripted_policy.share_if_possible(monkeypatch)
+    ended = join("lightning", file=__file__, chooses=True, accumulation=4, fails_at=fails_at)
+    assert ended.code == 0 and "goes back to its last copy" in ended.said
+    assert forked.ForkedPopen([sys.executable, __file__, "lightning", "alone", "accumulation=4"]).wait() == 0
+    torch.testing.assert_close(ended.saved(0), ended.saved("alone"), rtol=1e-4, atol=1e-5)
 
 
 def test_a_read_before_the_backward_pass_needs_no_other_machine_to_make_it(join):
@@ -253,6 +316,8 @@ def test_with_micro_batches_the_sum_of_the_losses_and_the_last_one_are_those_of_
 def test_whole_labels_never_meet_rows_that_have_not_traveled(join, cause):
     alone, ended = train(join, "pairs_what_it_cannot_get", UNEVEN, cause=cause)
     assert "slice each batch" in ended.said and ended.saved(0) == ended.saved(1) == alone
+    assert "Some training metrics are estimates" in ended.said and "unless the loop decides" in ended.said
+    assert ("too large to send" in ended.said) == (cause == "large outputs")
 
 
 def test_making_up_for_an_estimate_changes_no_weight_and_leaves_a_metric_positive(join):

@@ -23,6 +23,7 @@ _PATIENCE: Final = 16
 class NumberHistory:
     """By their keys, the ``means`` of the last step's numbers, and the ``errors`` that the loop has yet to get."""
 
+    on_estimates: Callable[[str], None]
     means: dict[int, float] = field(default_factory=dict)
     errors: dict[int, float] = field(default_factory=dict)
 
@@ -38,7 +39,11 @@ class ForwardState:
     """
 
     def __init__(
-        self, seeded: Callable[[int], AbstractContextManager[None]], shortcuts: Shortcuts, say: Callable[[str], None]
+        self,
+        seeded: Callable[[int], AbstractContextManager[None]],
+        shortcuts: Shortcuts,
+        say: Callable[[str], None],
+        on_estimates: Callable[[str], None] = lambda _: None,
     ) -> None:
         self._shortcuts = shortcuts
         self._say = say
@@ -46,7 +51,7 @@ class ForwardState:
         self._has_explained = False
         self.seeded = seeded
         self.examples = Examples()
-        self.numbers = NumberHistory()
+        self.numbers = NumberHistory(on_estimates)
         self.draws = DrawCounts()
         self.parking = Parking()
         self.is_busy = False

@@ -46,7 +46,7 @@ class AccumulatingLoop:
         self._data = data
         self._settings = settings
         self._controller = data.controller
-        self._state = ForwardState(partial(CommonState, data.streams), data.shortcuts, say)
+        self._state = ForwardState(partial(CommonState, data.streams), data.shortcuts, say, self._on_estimates)
         self._frozen = FrozenCalls(self._state, self._may_skip_frozen, say)
         self._forwards = ForwardPasses(self._state, self._begin_micro_batch, self._frozen)
         self._compared_interval = _COMPARED_STEPS
@@ -67,6 +67,11 @@ class AccumulatingLoop:
         points.STEP_END.set(Feature.MICRO_BATCHES, self._on_step)
         points.TENSOR_USE.set(Feature.MICRO_BATCHES, self._on_use)
         points.BEFORE_FIRST_SYNC.set(Feature.MICRO_BATCHES, self._judge)
+
+    def _on_estimates(self, clause: str) -> None:
+        """A replay reads the recorded values instead."""
+        if not self._controller.orders.is_fast_forwarding:
+            self._controller.training.note_estimates(clause)
 
     @property
     def _is_in_charge(self) -> bool:

@@ -197,6 +197,7 @@ class MicroBatch:
         for slot, shape, one in zip(entry.outputs, shapes, entry.examples, strict=True):
             slot.shape = shape
             if self.has_backward and shape == () and slot.may_estimate:
+                self._state.numbers.on_estimates("the loop computes them after backward(), and not before")
                 _settle(slot, estimate(one))
         return result
 

@@ -104,6 +104,8 @@ class StepNumbers:
         with without_modes(), torch.no_grad():
             for place, numbers in enumerate(self._passes):
                 if numbers is None or len(values := sent.get(place, ())) != len(numbers.values):
+                    if numbers is not None and numbers.used:
+                        self._history.on_estimates("the losses of a machine have not arrived in one step")
                     continue
                 true = dict(zip(numbers.values, values, strict=True))
                 for key, value in true.items():
@@ -132,5 +134,6 @@ class StepNumbers:
         floor = min(least, 1) if isinstance(least, int) else _LEAST_PART * least
         if least >= 0 and -math.inf < value < floor:
             self._history.errors[key] = value - floor
+            self._history.on_estimates("they vary too much among the micro-batches of a step")
             return floor
         return value

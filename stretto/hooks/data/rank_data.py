@@ -232,6 +232,7 @@ class RankData:
             has_batch_norm=self.slices.verdict.least_samples > 1,
             pass_seconds=self.slices.verdict.pass_seconds,
             fills_table=self.slices.verdict.fills_table,
+            has_estimates=bool(self.controller.training.estimates),
         )
 
     @property

@@ -71,6 +71,7 @@ class Slices:
         self._places: dict[int, _Place] = {}  # Of the recent slices, by their keys.
         self._key = 0
         self._keeps_next_whole = False
+        self._keeps_last_whole = False
         self.verdict = LossVerdict()
         self.load_whole: Callable[[Pass, int], Any] = lambda *_: None
         self.find_recorded_sizes: Callable[[int], list[int]] = lambda _: []
@@ -113,8 +114,15 @@ class Slices:
 
     def keep_next_whole(self, current: Pass) -> None:
         """Leave the next batch uncut, if it will be all that its step computes. Only then can the run weigh it."""
+        self._keeps_next_whole = self._has_one_batch(current)
+
+    def keep_last_whole(self) -> None:
+        """Do the same with the last batch of each epoch from now on."""
+        self._keeps_last_whole = True
+
+    def _has_one_batch(self, current: Pass) -> bool:
         has_one_batch = len(self._sizes) == 1 and self._batches_per_step == current.drawn_at_first_step == 1
-        self._keeps_next_whole = has_one_batch and not self._progress.has_other_data
+        return has_one_batch and not self._progress.has_other_data
 
     def cut(self, source: Source, batches: Any, order: Order) -> Any:
         """Return a batch sampler with the slices of these ``batches``."""
@@ -204,6 +212,8 @@ class Slices:
         recipe = self._controller.training.recipe
         may_cut = (recipe.is_known or self.verdict.may_cut) and not self._keeps_next_whole
         self._keeps_next_whole = False
+        if self._keeps_last_whole and current is not None and number + 1 == current.length:
+            may_cut &= not self._has_one_batch(current)
         step = self._controller.counter.current_step + ahead
         may_cut &= not self._controller.orders.keeps_whole(step)
         if (fills := self.fills) is not None:

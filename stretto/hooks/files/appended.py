@@ -61,7 +61,7 @@ class AppendedPieces:
 
     def read(self, log: Path) -> list[Piece]:
         """Return those whose bytes the log still has, in their order."""
-        with suppress(OSError), _open_unnoticed(log) as file:
+        with suppress(OSError), open_unnoticed(log) as file:
             found: list[Piece] = []
             for piece in sorted(self._read_uncut(log), key=lambda one: (one.start, -one.written_at)):
                 file.seek(piece.start)
@@ -101,7 +101,7 @@ class AppendedPieces:
         self.add(log, Piece(size, size))
 
 
-def _open_unnoticed(log: Path) -> BinaryIO:
+def open_unnoticed(log: Path) -> BinaryIO:
     """The other hooks must not count the log among the files that the script reads. They ignore this flag."""
     log.stat()
     return open(os.open(log, os.O_RDONLY | os.O_CREAT), "rb")

@@ -5,8 +5,6 @@ Each machine sends its own rows of the small ones. Together, they are those of t
 
 from __future__ import annotations
 
-import io
-import json
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -16,7 +14,7 @@ import torch
 from torch import Tensor
 
 from ..calls.trees import list_children
-from ..shared.dtypes import from_bytes, to_bytes
+from ..shared.dtypes import pack_tensors, unpack_tensors
 from .layouts import Layout
 from .rows import Rows
 from .tape import View
@@ -69,20 +67,16 @@ class OwnRows:
         self._part.tensors[key] = own.detach().clone()
 
     def pack(self) -> bytes:
-        """Return a line that describes the tensors, and their bytes."""
         start, stop, tensors = self._part
-        tensors = tensors if start < stop else {}
-        described = [[key, x.nbytes, str(x.dtype).removeprefix("torch."), x.shape] for key, x in tensors.items()]
-        return b"".join([json.dumps([start, stop, described]).encode(), b"\n", *map(to_bytes, tensors.values())])
+        return pack_tensors([start, stop], tensors if start < stop else {})
 
     def clear(self) -> None:
         self._part.tensors.clear()
 
 
 def _read_part(packed: bytes) -> Part:
-    file = io.BytesIO(packed)
-    start, stop, described = json.loads(file.readline())
-    return Part(start, stop, {key: from_bytes(file.read(size), dtype, shape) for key, size, dtype, shape in described})
+    (start, stop), tensors = unpack_tensors(packed)
+    return Part(start, stop, tensors)
 
 
 def unpack(attachments: Iterable[bytes], size: int) -> list[Part]:

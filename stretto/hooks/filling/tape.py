@@ -152,6 +152,12 @@ class Tape:
         self.has_joined_batches = False
         self._entries = []
 
+    def forget_batch(self) -> None:
+        """Keep only the values of the earlier batches."""
+        self._entries = []
+        for storage in [storage for storage, value in self.values.items() if value.batch == self.batch]:
+            del self.values[storage]
+
     def call(self, operation: Any, args: Any, kwargs: Any) -> Any:
         """Make an ATen operation, and record it if it concerns the batch."""
         inputs = list_tensors((args, kwargs))

@@ -44,6 +44,9 @@ _FACTORIES: Final = frozenset(("arange", "eye", "full", "ones", "zeros"))
 """Their results may have the length of the batch, and yet depend on no sample."""
 _UNFOLLOWED: Final = frozenset(("backward", "grad", "shape", "size", "device", "dtype", "__len__"))
 _BATCH: Final = "the batch"
+_LARGE: Final = "the outputs of the model are too large to send"
+_UNREPEATABLE: Final = "they need large inputs, random numbers, a list, a selection by a mask, or compiled code"
+_ROWS: Final = "the loop reads its predictions or labels before backward(), or beside lists or large inputs"
 _OFF: Final = b"off"
 """Tells the other machines that this one has only estimates, so that they do not wait for it."""
 
@@ -67,14 +70,26 @@ class _OwnWork:
 
 
 class WholeValues:
-    """The values of one rank's loop. ``exchange`` returns the attachments of all machines before a backward pass.
+    """The values of one rank's loop.
+
+    Args:
+        exchange: returns the attachments of all machines before a backward pass.
+        on_estimates: gets the reason whenever the loop is left with the values of its slice.
 
     Attributes:
+        on_collecting: is called once the loop is seen to keep the rows of its batches.
         sees_loop: returns whether :meth:`call` gets the loop's calls at present.
     """
 
-    def __init__(self, exchange: Callable[[bytes], list[bytes]] = lambda own: [own]) -> None:
+    def __init__(
+        self,
+        exchange: Callable[[bytes], list[bytes]] = lambda own: [own],
+        on_estimates: Callable[[str], None] = lambda _: None,
+    ) -> None:
         self._exchange = exchange
+        self._on_estimates = on_estimates
+        self.on_collecting: Callable[[], None] = lambda: None
+        self._has_large_outputs = False
         self.sees_loop: Callable[[], bool] = bool
         self.tape = Tape()
         self._operations = _Operations(self._on_operation)
@@ -101,6 +116,7 @@ class WholeValues:
     ) -> None:
         """Follow a filled batch. ``own`` has the places of this machine's samples in it."""
         if not (self._gives_numbers and self.sees_loop() and fits(layout, content, fill.size)):
+            self._on_estimates(_UNREPEATABLE)
             return
         self.tape.size = fill.size
         self._own = OwnRows(own.start, own.stop)
@@ -141,6 +157,7 @@ class WholeValues:
         if x.nbytes <= limit and (rows is not None or find_base(x) is x):
             self._own.add(key, cut())
             self._awaited[key] = Source(describe(x, value), rows)
+        self._has_large_outputs |= owner != _BATCH and x.nbytes > limit
 
     def on_unfollowed_results(self, results: Any, arguments: Any = None) -> None:
         """Call it after a function that the tape cannot repeat. Without ``arguments``, it has taken the batch."""
@@ -150,8 +167,12 @@ class WholeValues:
 
     def end_batch(self, *, is_last: bool) -> None:
         """Call it when the loop has drawn another batch, or has left its loader."""
-        if self._awaited:  # (it has skipped the batch)
-            self.drop()
+        if any(Origin.OUTPUTS in source.view.value.origin for source in self._awaited.values()):
+            self._on_estimates("the loop has computed a batch without training on it")
+        if self._awaited:
+            self._awaited = {}
+            self.tape.forget_batch()
+            self._own = None
         if self.tape.values:
             with _OwnWork():
                 self._give_up_if_unknown()
@@ -173,6 +194,7 @@ class WholeValues:
 
     def _give_up(self) -> None:
         self._gives_numbers = False
+        self._on_estimates(_LARGE if self._has_large_outputs else _UNREPEATABLE)
         self.drop()
 
     def _give_up_if_unknown(self) -> None:
@@ -231,6 +253,7 @@ class WholeValues:
             return False
         parts = unpack(attachments, self.tape.size) if self._awaited else []
         if self._awaited and not parts:
+            self._on_estimates("the labels and outputs of a machine have not arrived in one step")
             self.drop()
             return False
         for key, source in self._awaited.items():
@@ -250,14 +273,20 @@ class WholeValues:
     def _write_kept_rows(self, *, is_last: bool) -> None:
         """The loop's variables still have the present batch, whose large inputs would not fit whole labels.
 
-        So the last one gets whole rows only if the loop collects them.
+        So a loop that collects rows gets the last batch of each epoch uncut.
         """
         tape = self.tape
-        earlier = [(storage, value) for storage, value in tape.values.items() if value.batch < tape.batch]
-        self._kept_rows.append(WeakSet(storage for storage, _ in earlier))
-        self._gives_rows &= all(value.whole is not None for _, value in earlier)
-        collects = tape.has_joined_batches or all(self._kept_rows)
-        for storage, value in list(tape.values.items()) if is_last and collects else earlier:
+        is_whole = self._own is None
+        kept = [(storage, value) for storage, value in tape.values.items() if is_whole or value.batch < tape.batch]
+        self._kept_rows.append(WeakSet(storage for storage, _ in kept))
+        self._gives_rows &= all(value.whole is not None for _, value in kept)
+        if tape.has_joined_batches or (len(self._kept_rows) == self._kept_rows.maxlen and all(self._kept_rows)):
+            self.on_collecting()
+            if not self._gives_rows:
+                self._on_estimates(_ROWS)
+            elif is_last and not is_whole:
+                self._on_estimates("the loop collects its predictions, and its last batch was a slice")
+        for storage, value in kept:
             if self._gives_rows and value.whole is not None:
                 storage.copy_(value.whole)
             del tape.values[storage]
@@ -313,6 +342,8 @@ class WholeValues:
             self.tape.run()
         whole = self.tape.look_up(x) if self._gives_rows else None
         self._gives_rows = whole is not None
+        if whole is None:
+            self._on_estimates(_ROWS)
         if whole is None and not x.ndim:  # (it may be a count among a few samples)
             self._give_up()
         return whole
@@ -322,6 +353,8 @@ class WholeValues:
         is_score = Origin.BATCH | Origin.OUTPUTS in value.origin and not (self._passes_left and self._has_masks)
         is_count = not (is_score or Origin.LOSS in value.origin)
         if is_count and self._passes_left:
+            if not self._is_in_call:  # (there, PyTorch checks its arguments)
+                self._on_estimates("the loop reads a count before backward()")
             return None
         if self._awaited and not self._receive(self._exchange(self.pack())):
             return None

@@ -227,6 +227,8 @@ class MicroBatchQueue:
         self._context = context
         self._plan = context.begin_step(count, scales_loss=scales_loss)
         self._index = -1
+        self.due_index = 0
+        """That of the micro-batch which :meth:`swap` has yielded last."""
         self._held: dict[int, tuple[Any, float | None]] = {}
 
     @property
@@ -241,6 +243,7 @@ class MicroBatchQueue:
             self._held[self._index] = (micro_batch, self._context.data.slices.latest)
         for index in self._context.controller.work.take_micro_batches(self._index, ends_step=ends_step):
             due, sliced = self._held.pop(index)
+            self.due_index = index
             self._context.begin_micro_batch(sliced, owner)
             yield due
 

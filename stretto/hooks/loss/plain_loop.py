@@ -90,6 +90,8 @@ class PlainLoop:
             own = self._slices.find_own_rows(current)
             rows = layout.batches.get(current.source, False)
             values.begin_batch(rows, content, fill, own, findings.passes, has_masks=findings.has_masks)
+        elif self._controller.all_reduce.is_needed and count_ranks() > 1:
+            self._controller.training.note_estimates("each machine has several ranks")
         self.filling.begin(fill, current, guards)
 
     def end_batch(self) -> None:

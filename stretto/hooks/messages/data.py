@@ -98,6 +98,7 @@ class DataState(Message):
         noise_scale: that of the gradients, in steps' worth of samples; None until it is measured.
         most_batches: for how many steps an update of the script's optimizers can stand.
         fills_table: whether the loop writes values of its batches into a tensor with a row for each sample.
+        has_estimates: whether the script has read metrics of only this machine's samples.
     """
 
     fingerprints: dict[str, str] = field(default_factory=dict)
@@ -123,6 +124,7 @@ class DataState(Message):
     noise_scale: float | None = None
     most_batches: int = MOST_BATCHES
     fills_table: bool = False
+    has_estimates: bool = False
 
     @property
     def turn_harm(self) -> str:

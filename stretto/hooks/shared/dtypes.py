@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Sequence
-from typing import Final
+import io
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
 
 import torch
 from torch import Tensor
@@ -31,3 +33,16 @@ def from_bytes(data: bytes, dtype: str, shape: Sequence[int]) -> Tensor:
     if not data:
         return torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
     return torch.frombuffer(bytearray(data), dtype=getattr(torch, dtype)).view(shape)
+
+
+def pack_tensors(header: object, tensors: Mapping[str, Tensor]) -> bytes:
+    """Return a line of JSON with the ``header`` and a description of the tensors, and then their bytes."""
+    described = [[key, x.nbytes, str(x.dtype).removeprefix("torch."), x.shape] for key, x in tensors.items()]
+    return b"".join([json.dumps([header, described]).encode(), b"\n", *map(to_bytes, tensors.values())])
+
+
+def unpack_tensors(packed: bytes) -> tuple[Any, dict[str, Tensor]]:
+    """Return the header, and the tensors on the CPU."""
+    file = io.BytesIO(packed)
+    header, described = json.loads(file.readline())
+    return header, {key: from_bytes(file.read(size), dtype, shape) for key, size, dtype, shape in described}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from ..settings import Settings
 from ..shared.features import Feature
 from ..shared.reasons import Cause, Reason
@@ -22,6 +24,8 @@ class ScriptTraining:
         draws_batches: whether the loop makes its batches itself, and may take turns. All then draw the same ones.
         configured_micro_batches: those that a plain loop has asked its library to accumulate.
         has_taken_turns: whether the run has, so that each machine needs random numbers of its own.
+        estimates: why the script has read metrics of only this machine's samples, as a clause; empty if it has not.
+        on_estimates: gets that clause.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -37,6 +41,8 @@ class ScriptTraining:
         self.draws_batches = False
         self.configured_micro_batches = 1
         self.has_taken_turns = False
+        self.estimates = ""
+        self.on_estimates: Callable[[str], None] = lambda _: None
         self._deviation: Reason | None = None
         self._lack_of_state: Reason | None = None
 
@@ -44,6 +50,11 @@ class ScriptTraining:
     def deviation(self) -> Reason | None:
         """Why an adapter doubts that the script trains as it does without Stretto. Most causes need shared work."""
         return self._lack_of_state if self.is_alone else self._deviation
+
+    def note_estimates(self, clause: str) -> None:
+        if not self.estimates:
+            self.estimates = clause
+            self.on_estimates(clause)
 
     @property
     def may_lack_micro_batches(self) -> bool:

@@ -34,6 +34,7 @@ class Sharing(Struct, frozen=True, kw_only=True):
         seeds: for those of them that have another order of the data, their own epoch and the leader's seed for it.
         had_other_data: whether a script has had another order, or another count of the steps.
         has_own_loop: whether the script's own code sees each machine's losses and batches, and may decide by them.
+        has_whole_metrics: whether all that it has read since the run's first step was that of the whole step.
         skips_batches: whether such a loop gets only its machine's micro-batches, and so would miscount them.
         turns_since: the step in which the machines have first taken turns.
         pending_steps: how many steps before the latest round were still waiting for the update of their cycle.
@@ -60,6 +61,7 @@ class Sharing(Struct, frozen=True, kw_only=True):
     turns_since: int | None = None
     pending_steps: int = 0
     has_paired_batches: bool = False
+    has_whole_metrics: bool = False
 
     @property
     def has_turns(self) -> bool:

@@ -204,6 +204,7 @@ def _from_saved(value: Any) -> Any:
         given |= {"datasets": (), "has_several_datasets": False, "restored_round": 0, "discard_limit": 0}
     elif isinstance(value, saved.SavedSharing):
         given |= {"has_own_loop": False, "skips_batches": False, "calls_before_admission": 0, "whole_until": 0}
+        given["has_whole_metrics"] = False
     elif isinstance(value, saved.SavedStateTensor):
         given |= {"checksum": 0, "is_averaged": False}
     elif isinstance(value, saved.SavedAssignment):

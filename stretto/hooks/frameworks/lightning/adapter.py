@@ -21,9 +21,11 @@ from ..context import AdapterContext, MicroBatchQueue
 from ..signatures import has
 from .batches import LightningBatches
 from .control import LightningControl
+from .csv_rows import cut_later_rows
 from .log_folders import LogFolders
 from .loggers import Loggers
 from .state import MONITORS, LightningState, is_one_of
+from .step_logs import StepLogs
 
 _NAME: Final = "Lightning"
 _NEEDED: Final = (
@@ -114,10 +116,11 @@ class _Fitting:
         self._controller = context.controller
         self._trainer = trainer
         self._control = LightningControl(context, trainer)
-        self._state = LightningState(trainer, lambda: context.controller.training.is_alone)
+        self._state = LightningState(trainer, lambda: context.controller.training.is_alone, self._cut_rows)
         self._is_automatic = model.automatic_optimization and not trainer.strategy.handles_gradient_accumulation
         self._queue: MicroBatchQueue | None = None
         self._batches = LightningBatches(context, trainer)
+        self._logs = StepLogs(context, trainer)
         self._is_first_batch = True
         self._skipped_epoch = 0  # The latest one with a validation that was skipped.
         self._computed: tuple[Any, Any] | None = None
@@ -132,6 +135,7 @@ class _Fitting:
         with (
             replaced(sys.modules[type(trainer.fit_loop).__module__], _request_dataloader=self._make_loader),
             self._batches.follow(),
+            self._logs.follow(),
             replaced(optimization, run=self._train_batch),
             replaced(sys.modules[optimization.__module__].Closure, closure=self._compute),
             replaced(type(epochs), _should_check_val_fx=self._should_validate),
@@ -145,6 +149,12 @@ class _Fitting:
         ):
             self._context.rank.own_state.watch_early(self._state.restored_callbacks)
             yield
+
+    def _cut_rows(self, writer: Any) -> None:
+        """A machine that trains alone gets the files of its save. Another one may share the leader's file."""
+        rank = self._context.rank
+        if rank.own_state.is_leader() and not (self._controller.training.is_alone or rank.history.is_past()):
+            cut_later_rows(writer, rank.own_state.logs.cut)
 
     def _make_loader(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         loader = original(*args, **kwargs)
@@ -200,10 +210,10 @@ class _Fitting:
         self._controller.all_reduce.set_accumulating(True)
         due = () if self._can_skip_step() else queue.swap(inputs, ends_step=ends_step, owner=trainer.lightning_module)
         for own in due:
-            computed = self._batches.compute(own, partial(original, owner, optimizer, index, own))
+            with self._logs.computing(queue.due_index):
+                computed = self._batches.compute(own, partial(original, owner, optimizer, index, own))
             self._context.rank.side_effects.after_micro_batch()
-            if self._computed is None:
-                self._check_monitors()
+            self._check_monitors()
             self._computed = computed or self._computed
             return computed[0] if computed else {}
         if self._computed is not None:
@@ -217,9 +227,11 @@ class _Fitting:
         return {}
 
     def _check_monitors(self) -> None:
-        """What ``training_step`` logs covers only this machine's micro-batches."""
+        """What ``training_step`` logs may cover only this machine's batches, or be no mean over the samples."""
         trainer = self._trainer
-        logged = (key.removeprefix("training_step.") for key in trainer._results)
+        logged = self._logs.inexact
+        if not self._logs.are_shared or self._controller.training.estimates:
+            logged = {key.removeprefix("training_step.") for key in trainer._results}
         names = {name + ending for name in logged for ending in ("", "_step", "_epoch")}
         stoppers = [one for one in trainer.callbacks if is_one_of(one, {"EarlyStopping"})]
         for one in (*stoppers, *(config for config in trainer.lr_scheduler_configs if config.reduce_on_plateau)):
@@ -238,7 +250,11 @@ class _Fitting:
         """Lightning unscales and clips after its closure, which runs inside the step of the optimizer."""
         result = original(*args, **kwargs)
         if self._is_automatic and self._controller.division.is_in_lockstep and self._queue is None:
-            self._context.rank.gradients.complete(0.0 if result.loss is None else result.loss.sum())
+            gradients = self._context.rank.gradients
+            plan = self._controller.work.plan
+            loss = 0.0 if result.loss is None else result.loss.sum()
+            gradients.complete(loss, attach=partial(self._logs.pack, result.loss))
+            self._logs.end_step(gradients.attachments, 1 if plan is None else plan.count)
             if self._controller.orders.is_fast_forwarding:
                 for p in self._trainer.lightning_module.parameters():
                     p.grad = None if self._trainer.scaler is None else p.grad

@@ -17,6 +17,7 @@ from typing import Any
 from ...intercept.patch import replace
 from ..context import AdapterContext
 from ..signatures import has
+from .csv_rows import save_rows
 
 
 class LogFolders:
@@ -37,6 +38,7 @@ class LogFolders:
         if can_append and all(has(kind, "_get_next_version") for kind in kinds):
             replace(saver, "file_exists", self._exists)
             replace(writer, "_check_log_dir_exists", self._keep_rows)
+            replace(writer, "save", self._save)
             for kind in kinds:
                 replace(kind, "_get_next_version", self._find_version)
 
@@ -64,6 +66,12 @@ class LogFolders:
             return
         with log.open(encoding="utf-8", newline="") as file:
             writer.metrics_keys = next(csv.reader(file), [])
+
+    def _save(self, original: Callable[[Any], None], writer: Any) -> None:
+        columns = len(writer.metrics_keys)
+        save_rows(original, writer)
+        if len(writer.metrics_keys) > columns and "://" not in writer.metrics_file_path:
+            self._context.rank.own_state.logs.claim(Path(writer.metrics_file_path).resolve())
 
     def _exists(self, original: Callable[..., bool], saver: Any, filepath: Any, trainer: Any) -> bool:
         """The checkpoint that an earlier start has saved for this very step is replaced, and gets no ``-v1``."""

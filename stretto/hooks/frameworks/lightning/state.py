@@ -14,6 +14,7 @@ import torch
 from ...script.history.attribute_values import read_value, write_value
 from ...script.history.attributes import is_of_framework
 from ...script.history.callback_states import Callback
+from .csv_rows import LAST_ROW
 from .loggers import FILE_LOGGERS
 
 MONITORS: Final = {"Checkpoint", "EarlyStopping"}
@@ -21,7 +22,7 @@ MONITORS: Final = {"Checkpoint", "EarlyStopping"}
 _FOLDER: Final = "<dirpath>"
 """Stands for a callback's folder, which may differ by machine."""
 _TENSOR: Final = "<tensor>"
-_OF_WRITER: Final = ("metrics", "metrics_keys")
+_OF_WRITER: Final = (LAST_ROW, "metrics", "metrics_keys")
 _OF_SAVER: Final = ("_last_checkpoint_saved", "_last_global_step_saved")
 _OF_RESULT: Final = ("value", "cumulated_batch_size", "_forward_cache", "_update_count", "has_reset")
 
@@ -31,9 +32,14 @@ def is_one_of(callback: object, names: set[str]) -> bool:
 
 
 class LightningState:
-    """What Lightning remembers of a training. Implements :class:`~...script.history.own_state.FrameworkState`."""
+    """What Lightning remembers of a training. Implements :class:`~...script.history.own_state.FrameworkState`.
 
-    def __init__(self, trainer: Any, is_alone: Callable[[], bool]) -> None:
+    Args:
+        on_rows: gets the writer of each ``CSVLogger`` that has learned where its file ended at a save.
+    """
+
+    def __init__(self, trainer: Any, is_alone: Callable[[], bool], on_rows: Callable[[Any], None]) -> None:
+        self._on_rows = on_rows
         self._trainer = trainer
         self._is_alone = is_alone
         self.logs: list[Any] = []
@@ -99,11 +105,10 @@ class LightningState:
     def _list_unlogged(self) -> dict[str, tuple[Any, tuple[str, ...]]]:
         """Return what has the rows and the means that are not in a log yet, and what the next checkpoint follows."""
         writers = (one.experiment for one in self._trainer.loggers if is_one_of(one, {"CSVLogger"}))
-        names = _OF_WRITER if self._is_alone() else _OF_WRITER[:1]
+        names = _OF_WRITER if self._is_alone() else _OF_WRITER[:2]  # (each machine has a header of its own)
         found: dict[str, Any] = {f"log {number}": (one, names) for number, one in enumerate(writers)}
-        if not self._is_alone():  # (each machine has a header and means of its own)
-            return found
-        found |= {f"saver {number}": (one, _OF_SAVER) for number, one in enumerate(self.savers)}
+        if self._is_alone():
+            found |= {f"saver {number}": (one, _OF_SAVER) for number, one in enumerate(self.savers)}
         return found | {key: (one, _OF_RESULT) for key, one in self._trainer.fit_loop.epoch_loop._results.items()}
 
     def _read_unlogged(self) -> dict[str, dict[str, Any]]:
@@ -117,6 +122,8 @@ class LightningState:
         unlogged = read_value(state["unlogged"], self.roots) if "unlogged" in state else {}
         for key, (one, names) in self._list_unlogged().items() if unlogged else ():
             vars(one).update({name: x for name, x in unlogged.get(key, {}).items() if name in names})
+            if LAST_ROW in unlogged.get(key, {}):
+                self._on_rows(one)
         for callback in (one for one in self._stateful if one.state_key in state["callbacks"]):
             callback.load_state_dict(_decode(state["callbacks"][callback.state_key], _folder_of(callback)))
             if is_one_of(callback, {"Timer"}):  # (it would add the time of this start)

@@ -27,7 +27,7 @@ from typing import Any, NamedTuple
 from weakref import WeakSet
 from zlib import crc32
 
-from ...files.appended import AppendedPieces, Piece
+from ...files.appended import AppendedPieces, Piece, open_unnoticed
 from ...files.config import CACHES, TRACKERS, UndoConfig
 from ...files.logs import LogEnd, has_events, is_named_like_log, name_as_stale
 from ...intercept import points
@@ -122,6 +122,17 @@ class AppendedLogs:
         """Return the logs that have lines from an earlier start of this run."""
         logs = self._pieces.list_logs() if self._is_needed else []
         return [log for log in logs if any(piece.written_at < self._started for piece in self._pieces.read(log))]
+
+    def claim(self, log: Path) -> None:
+        """Note the first line of a log that the script has written anew, so that a restart knows it for the run's."""
+        with suppress(OSError), open_unnoticed(log) as file:
+            if self._is_needed and (line := file.readline()):
+                moment = 1, self._step, time.time()  # (no sync point is earlier, so it is never cut)
+                self._pieces.add(log, Piece(0, len(line), 1, *moment, crc32(line), *self._find_writer()))
+
+    def cut(self, log: Path, size: int) -> None:
+        if self._is_needed and size < _measure(log):
+            self._pieces.cut(log, size)
 
     def has_notes(self, log: Path) -> bool:
         """Return whether it is known which steps a log has from an earlier start."""

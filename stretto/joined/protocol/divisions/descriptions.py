@@ -9,7 +9,6 @@ from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.status import Report
 
 _LONG_WARM_UP: Final = 0.2
-_ESTIMATES: Final = "Some training metrics may be estimates, so decide only by its evaluations"
 TURNS_CAVEAT: Final = (
     "Each update combines several batches, so there are fewer than alone. The loop's training metrics are estimates"
 )
@@ -58,7 +57,7 @@ def describe_micro_batches(report: Report) -> Introduction:
 def describe_slices(report: Report) -> Introduction:
     recipe = report.data.recipe
     counts = "The loop sees only its own slices, so do not decide by its training loss or its count of samples"
-    counts = _ESTIMATES if recipe.is_filled else counts
+    counts = "" if recipe.is_filled else counts
     caveats = [_describe_accumulation(report) if recipe.framework else "", "" if recipe.counts_steps else counts]
     caveat, *others = filter(None, [*caveats, "On a GPU, a slice may take almost as long as its batch"])
     changes = "slices change batch norm, a mean over tokens, and a loss that sums or compares samples"
@@ -77,9 +76,7 @@ def describe_turns(report: Report) -> Introduction:
 
 def _describe_accumulation(report: Report) -> str:
     recipe = report.data.recipe
-    if recipe.micro_batches > 1 and not recipe.framework:
-        return _ESTIMATES
-    if recipe.micro_batches > 1 and not recipe.counts_steps:
+    if recipe.micro_batches > 1 and recipe.framework and not recipe.counts_steps:
         return "The loop sees only its own batches, so count steps by sync_gradients, and do not decide by its loss"
     return ""
 

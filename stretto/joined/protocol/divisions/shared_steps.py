@@ -133,6 +133,8 @@ class SharedSteps:
         recipe = first.report.data.recipe
         skips_batches = bool(recipe.framework) and recipe.micro_batches > 1 and not recipe.counts_steps
         sharing = replace(sharing, has_own_loop=not recipe.counts_steps, skips_batches=skips_batches)
+        were_whole = not state.round or (sharing.has_whole_metrics and sharing.turns_since is None)
+        sharing = replace(sharing, has_whole_metrics=were_whole and all(map(_has_whole_metrics, participants)))
         last_step = recipe.last_step or recipe.steps or None
         state = events.update(state, sharing=sharing, last_step=last_step)
         if active:
@@ -444,3 +446,9 @@ def _choose_leader(
     if state.leader in assigned | done:
         return state.leader
     return min(assigned, key=lambda m: (m not in active, seniority(m, state, config)), default=None)
+
+
+def _has_whole_metrics(participant: Participant) -> bool:
+    data = participant.report.data
+    is_followed = data.recipe.is_filled if data.division == SLICES else data.recipe.micro_batches > 1
+    return is_followed and not (data.recipe.framework or data.recipe.ranks > 1 or data.has_estimates)

@@ -52,7 +52,7 @@ _SENTENCES: Final = {
     Cause.UNREDUCED_STEP: "the optimizer of step {:,} used gradients that were not all-reduced",
     Cause.DOUBTFUL_GRADIENTS: "the gradients of machine {} were far out of line in several steps up to step {:,}",
     Cause.EMPTY_BATCH: "the loader has yielded None, with which Lightning alone may leave out a step",
-    Cause.FOLLOWS_OWN_METRIC: "a scheduler or early stopping follows {!r}, which covers only one machine's batches",
+    Cause.FOLLOWS_OWN_METRIC: "a scheduler or early stopping follows {!r}, which is an estimate",
     Cause.UNEQUAL_METRICS: (
         "a callback or ReduceLROnPlateau follows a metric that differs by machine, as a training loss does. It gets "
         "their mean"

@@ -58,13 +58,17 @@ def summarize_model(state: RunState, config: RunConfig, *, has_all_data: bool, e
     verdict = _VERDICTS[fidelity]
     if state.use.trainer is not None and state.use.is_undivided:
         verdict = verdict.partition("single-machine")[0] + "the script running alone"
-    elif state.sharing.has_own_loop and verdict in (_VERDICTS["exact"], _VERDICTS["rounded"]):
+    elif _may_decide_by_estimates(state) and verdict in (_VERDICTS["exact"], _VERDICTS["rounded"]):
         verdict += ", unless the loop decides by its training metrics"
         verdict += " or counts its own batches" if state.sharing.skips_batches else ""
     if fidelity != "rounded" and state.all_reduce.rounded_steps:
         verdict += ", and gradients were quantized"
     reasons = _explain_deviations(state) if explains and has_all_data else ""  # (else the line before has them)
     return f"{verdict}: {reasons}" if reasons else verdict
+
+
+def _may_decide_by_estimates(state: RunState) -> bool:
+    return state.sharing.has_own_loop and not state.sharing.has_whole_metrics
 
 
 def _explain_deviations(state: RunState) -> str:
@@ -125,7 +129,7 @@ def describe_model(state: RunState, config: RunConfig) -> str:
             f"they all-reduced their {how}. Slices train the script's own model only if its loss is a mean over "
             f"independent samples, which was not checked{offer}"
         )
-    if state.sharing.has_own_loop:
+    if _may_decide_by_estimates(state):
         offer = f", unless the loop decides by its training loss or by samples that it counts{offer}"
     if counts:
         return f"they all-reduced their {how}, so the run is that of one machine with quantized gradients{offer}"
