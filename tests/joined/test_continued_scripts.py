@@ -197,6 +197,27 @@ def test_a_log_into_which_a_shell_script_sends_the_output_has_each_line_once(job
     assert lines == [*filter(None, (training.top / "alone/log.txt").read_text().splitlines())]
 
 
+IGNORES_FAILURES = "run_children([((), {})])\n"
+
+
+@pytest.mark.parametrize("afterward", ["", "import time\ntime.sleep(100 * (not os.path.exists('out/model.pt')))"])
+def test_a_training_that_is_killed_continues_although_its_shell_script_goes_on(jobs, afterward):
+    training = jobs(source=LOOP + "    pass", shell=IGNORES_FAILURES + afterward)
+    assert training.run(Stop(0.5, "crash")) == 0
+    assert is_as_alone(training) and "although its command has gone on" in training.said
+
+
+def test_a_shell_script_may_ignore_an_error_that_comes_back(jobs):
+    training = jobs(source=LOOP + "    assert step < 30", shell=IGNORES_FAILURES + "open('out/done', 'w').close()")
+    assert training.run() == 0 and not training.list_differences()
+    assert training.said.count("although its command has gone on") == 1
+
+
+def test_a_script_that_ends_at_once_has_not_crashed(jobs):
+    training = jobs(source=LOOP + "    pass\nos._exit(0)", shell=IGNORES_FAILURES)
+    assert training.run() == 0 and is_as_alone(training) and "starts again" not in training.said
+
+
 def test_files_that_the_script_lets_other_programs_write_or_updates_in_place_are_as_alone(jobs):
     source = """
         torch.manual_seed(0)

@@ -236,7 +236,8 @@ PROGRAM = Point("os:system", "subprocess:run", "subprocess:call", order=[Feature
 PROGRAM_START = Point("subprocess:Popen.__init__", order=[Feature.JOURNAL])
 PROGRAM_END = Point("subprocess:Popen.wait", order=[Feature.JOURNAL])
 DATABASE = Point("sqlite3.dbapi2:connect", order=[Feature.JOURNAL])
-EXIT = Point("sys:exit", order=[Feature.JOURNAL])
+EXIT = Point("sys:exit", order=[Feature.JOURNAL, Feature.RANK])
+EXIT_AT_ONCE = Point("os:_exit", order=[Feature.RANK])
 EXISTS = Point(
     *("os.path:exists", "os.path:isfile", "os.path:isdir"),
     *("pathlib:Path.exists", "pathlib:Path.is_file", "pathlib:Path.is_dir"),

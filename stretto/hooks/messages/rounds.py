@@ -50,6 +50,9 @@ IS_COPY_WANTED: Final = 14
 # Two numbers: the seconds for which a rank has waited for its all-reduce, and those of its computing before that.
 SUM_SECONDS: Final = 15
 COMPUTING_SECONDS: Final = 16
+# Two numbers: the process of rank 0, until it has ended well; and whether it has raised or has exited with an error.
+TRAINING_PID: Final = 17
+HAS_RAISED: Final = 18
 CHECKSUMS: Final = range(128, HEADER_BYTES // 8)
 """A number for each rank: the checksum of the model with which it has ended, or 0."""
 

@@ -38,6 +38,7 @@ from .history.rank_history import RankHistory
 from .history.schedule_states import ScheduleStates
 from .history.verdict import Verdict
 from .link.connection import MachineConnection
+from .link.crashes import CrashMark
 from .link.heartbeat import Heartbeat
 from .link.leader import Leader
 from .model.mirrors import keeping_mirrors
@@ -382,6 +383,7 @@ class Rank:
         self._has_loaded_state = counted > seen or (seen == 0 and any(optimizer.state.values()))
         self._controller.counter.begin_training(loaded_steps=counted if counted > seen else None)
         self._model = RankModel(self._modules, self._connect(), self.own_state.tensors)
+        CrashMark(self._connect()).install()
         self.own_state.list_module_tensors = partial(self._model.list_untrained, self._optimizers)
         if self._connect().ranks == 1:  # (of several ranks, usually only one saves)
             self.saves = UnannouncedSaves(

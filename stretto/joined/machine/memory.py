@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import mmap
 import os
+import signal
 from collections.abc import Iterable, Sequence
 from itertools import accumulate
 from typing import Final
@@ -24,6 +25,7 @@ from stretto.hooks.messages.rounds import (
     ENDS_BY_DEFAULT,
     EVALUATION,
     HAS_FALSE_PAST,
+    HAS_RAISED,
     HAS_STEPPED,
     HEADER_BYTES,
     HEARTBEAT,
@@ -37,6 +39,7 @@ from stretto.hooks.messages.rounds import (
     STEPS,
     SUM_SECONDS,
     SYNC_STEP,
+    TRAINING_PID,
 )
 from stretto.hooks.shared import evaluations
 from stretto.joined.protocol.layout import Slot
@@ -130,7 +133,7 @@ class SharedMemory:
     def reset_flags(self) -> None:
         """Call it before each start of the command."""
         signals = (IS_COPY_WANTED, IS_SAVE_WANTED, IS_LAST_SAVE, SYNC_STEP, IS_ENDING, ENDS_BY_DEFAULT)
-        for index in (IS_UNFINISHED, HAS_FALSE_PAST, APPLIED_SUMS, SUM_SECONDS, *signals, *CHECKSUMS):
+        for index in (IS_UNFINISHED, TRAINING_PID, HAS_FALSE_PAST, APPLIED_SUMS, SUM_SECONDS, *signals, *CHECKSUMS):
             self._header[index] = 0
 
     def set_fetching(self, is_fetching: bool) -> None:
@@ -141,6 +144,13 @@ class SharedMemory:
         is_unfinished = bool(self._header[IS_UNFINISHED])
         self._header[IS_UNFINISHED] = 0
         return is_unfinished
+
+    def find_crash(self) -> int:
+        """Return an exit code for the process of rank 0, if it is gone and has not ended well; otherwise 0."""
+        pid = self._header[TRAINING_PID]
+        if not pid or os.path.exists(f"/proc/{pid}"):
+            return 0
+        return 1 if self._header[HAS_RAISED] else 128 + signal.SIGKILL
 
     def checksum_of(self, rank: int) -> int:
         """Of the model with which this rank has ended; 0 if it has not told."""

@@ -64,6 +64,8 @@ _SEARCH_SECONDS: Final = 1.0
 # The time that ranks get for an order, and the bytes for which they get one more second.
 _COPY_SECONDS: Final = 60.0
 _COPY_RATE: Final = 1e8
+_CRASH_SECONDS: Final = 3.0
+"""How long a command may take to report a crash of its training by its own exit code."""
 _KILLED_STARTS: Final = 5
 _MEASURED_ROUNDS: Final = 9
 """A step takes the median of this number of intervals, since some of them include an evaluation."""
@@ -103,6 +105,7 @@ class RunningScript:
         self.predecessors = predecessors
         self._continuation = continuation
         self._failed_at = failed_at
+        self._crashed_in = failed_at if predecessors else None  # The step of the last crash of its training.
         self._leads = leads
         self._is_dry_run = is_dry_run
         self.briefing = briefing
@@ -165,6 +168,8 @@ class RunningScript:
         self._adopted: TrainingHistory | None = None
         self._effort = Effort()
         self._process = ""
+        self._crash = 0
+        self._crash_seen_at = math.inf
         self.report: Report | None = None
 
     def _prepare_files(self, settings: Settings) -> tuple[Settings, str]:
@@ -291,7 +296,7 @@ class RunningScript:
         has_ended = self._ranks.have_ended or self._command.exit_code is not None
         if has_ended and (self.reason_to_train_again or self.mismatch):  # (a shell script would go on)
             self._kill(os.EX_TEMPFAIL)
-        elif (code := self._command.exit_code) is not None:
+        elif has_ended and (code := self._find_exit_code()) is not None:
             if self._memory.pop_unfinished() and not code:
                 if not self._is_terminated and self.config.machines > 1:
                     logger.warning(
@@ -308,6 +313,25 @@ class RunningScript:
             self._close_undo_log(had_nothing_to_train=not (code or self._holders or self._is_dry_run))
         elif not self._holders and time.monotonic() >= self._search_at:
             self._search_for_escape()
+
+    def _find_exit_code(self) -> int | None:
+        """Return the command's. But a shell script may go on after its training has crashed, and end with 0.
+
+        That is its right only if the crash has come back in the same step, since it would then happen alone too.
+        """
+        code = self._command.exit_code
+        crash = self._crash = self._crash or self._memory.find_crash()  # (the next training would replace the mark)
+        if code or not crash or self._is_terminated or self._is_dry_run or self.global_step == self._crashed_in:
+            return code
+        self._crash_seen_at = min(self._crash_seen_at, time.monotonic())
+        if code is None and time.monotonic() < self._crash_seen_at + _CRASH_SECONDS:
+            return None
+        logger.warning(
+            f"the training of machine {self.machine} has crashed after step {self.global_step:,}, although its command "
+            "has gone on. That counts as a failure of the command"
+        )
+        self._crashed_in = self.global_step
+        return crash
 
     def _search_for_escape(self) -> None:
         self._search_at = time.monotonic() + _SEARCH_SECONDS

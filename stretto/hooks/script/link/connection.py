@@ -27,6 +27,7 @@ from ...messages.rounds import (
     ENDS_BY_DEFAULT,
     EVALUATION,
     HAS_FALSE_PAST,
+    HAS_RAISED,
     HAS_STEPPED,
     HEADER_BYTES,
     HEARTBEAT,
@@ -40,6 +41,7 @@ from ...messages.rounds import (
     STEPS,
     SUM_SECONDS,
     SYNC_STEP,
+    TRAINING_PID,
     Arrival,
     Order,
     Proposal,
@@ -91,6 +93,10 @@ class MachineConnection:
     def publish_unfinished(self, is_unfinished: bool) -> None:
         if self.rank == 0:
             self._header[IS_UNFINISHED] = is_unfinished
+
+    def publish_process(self, pid: int, *, has_raised: bool = False) -> None:
+        self._header[HAS_RAISED] = has_raised
+        self._header[TRAINING_PID] = pid
 
     def publish_false_past(self) -> None:
         self._header[HAS_FALSE_PAST] = 1
