@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from subprocess import TimeoutExpired
 from typing import Any, Final
 
 from torch.utils.data import get_worker_info
@@ -24,7 +25,7 @@ from .files.programs import find_files_of_call
 from .files.shared_paths import share_paths
 from .files.undo_log import list_open_files
 from .intercept import points
-from .intercept.patch import Function, replace
+from .intercept.patch import Function, assigned, replace
 from .script.history.past import Past
 from .shared.checkpoints import is_checkpoint_name
 from .shared.features import Feature
@@ -32,6 +33,8 @@ from .shared.import_watch import when_imported
 
 _TICK_SECONDS: Final = 0.02
 """The times of files come from a coarse clock."""
+_PROGRAM_SECONDS: Final = 5.0
+"""How long a script that has caught up waits for the programs that its replay has started."""
 
 
 class CatchUpFiles:
@@ -45,6 +48,9 @@ class CatchUpFiles:
         self._has_caught_up = not self._log.config.is_needed_at_once
         self._has_originals = self._log.config.is_needed_at_once
         self._has_undone = False
+        self._programs: dict[Any, tuple[list[Path], ExitStack]] = {}
+        """Those that a replay has started, and that may still write these files."""
+        self._waits_for_program = False
         self._created: set[Path] = set()
         self._unchanged: dict[Path, float] = {}
         """The files that a replay believes to have replaced, and when the run has done that."""
@@ -67,6 +73,7 @@ class CatchUpFiles:
     def on_step(self) -> None:
         """Call it in each optimizer step, where a script has finished its saves."""
         self._guard.first_start.on_step()
+        self._end_programs()
         if self._paths is not None and self._data.controller.syncs.has_synced:
             self._paths.is_training = True
             self._paths.is_behind = lambda: self.is_behind
@@ -80,7 +87,7 @@ class CatchUpFiles:
 
     def _undo(self) -> None:
         """Put back what disturbs nothing. The script may yet create a folder that it has deleted."""
-        open_files = list_open_files()
+        open_files = list_open_files().union(*(files for files, _ in self._programs.values()))
         has_trained = not self._data.controller.division.is_in_lockstep  # Then its model may really be the best.
 
         def is_wanted(path: Path) -> bool:
@@ -98,6 +105,7 @@ class CatchUpFiles:
         if has_caught_up == self._has_caught_up or not self._data.controller.syncs.has_synced or get_worker_info():
             return
         self._has_caught_up = has_caught_up
+        self._end_programs(_PROGRAM_SECONDS)
         if not has_caught_up and self._paths is not None:
             self._paths.on_falling_behind()
         if has_caught_up and self._has_undone:
@@ -133,17 +141,41 @@ class CatchUpFiles:
         return self.lacks_weights
 
     def run_program(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
-        """A program may replace any file that the script names, as ``cp last.pt best.pt`` does."""
-        if not (self.lacks_weights and self._data.controller.division.is_in_lockstep):
+        with self._guarding(args, kwargs), assigned(self, "_waits_for_program", True):
             return proceed(*args, **kwargs)
+
+    def start_program(self, proceed: Function, program: Any, /, *args: Any, **kwargs: Any) -> None:
+        """The script need not wait for it, so each step looks whether it has ended."""
+        with ExitStack() as guarding:
+            paths = [] if self._waits_for_program else guarding.enter_context(self._guarding(args, kwargs))
+            proceed(program, *args, **kwargs)
+            if files := list(filter(os.path.isfile, paths)):
+                self._programs[program] = files, guarding.pop_all()
+
+    def _end_programs(self, seconds: float | None = None) -> None:
+        """Stop guarding those that have ended. With ``seconds``, wait so long for the others, and then leave them."""
+        deadline = time.monotonic() + (seconds or 0.0)
+        for program in list(self._programs):
+            with suppress(TimeoutExpired):
+                program.wait(max(0.0, deadline - time.monotonic()))
+            if program.returncode is not None or seconds is not None:
+                self._programs.pop(program)[1].close()
+                self._has_originals = True
+
+    @contextmanager
+    def _guarding(self, args: Any, kwargs: Any) -> Iterator[list[Path]]:
+        """A program may replace any file that the script names, as ``cp last.pt best.pt`` does. Yield those."""
+        if not (self.lacks_weights and self._data.controller.division.is_in_lockstep):
+            yield []
+            return
         named = (path for path, appends in find_files_of_call(args, kwargs).items() if not appends)
-        paths = [path for path in named if not os.access(path, os.X_OK)]
+        paths = [path for path in named if not (os.access(path, os.X_OK) or path.suffix == ".py")]
         earlier = {*self._unchanged, *self._created}
         for path in paths:
             self._guard.before_write(path, keeps_content=True)
         times = {path: _find_time(path) for path in paths if path not in earlier}
         try:
-            return proceed(*args, **kwargs)
+            yield paths
         finally:
             for path in (path for path, before in times.items() if _find_time(path) == before):
                 self._unchanged.pop(path, None)
@@ -172,6 +204,7 @@ def guard_files(guard: FileGuard, data: RankData, find_past: Callable[[], Past])
     files = CatchUpFiles(guard, data, find_past)
     _guard_compiled_writers(guard, files.skips_save)
     points.PROGRAM.set(Feature.FILE_GUARD, files.run_program)
+    points.PROGRAM_START.set(Feature.FILE_GUARD, files.start_program)
     points.STEP_END.set(Feature.FILE_GUARD, files.on_step)
     points.NEW_OPTIMIZER.set(Feature.FILE_GUARD, lambda _: guard.end_setup())
 

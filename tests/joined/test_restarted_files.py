@@ -4,6 +4,7 @@ import ast
 import os
 import pickle
 import shutil
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -62,6 +63,7 @@ def overfit(machine, patience=99, invents=False):
             torch.save(loss, out / "best.pt")
             (out / "best.pkl").write_bytes(pickle.dumps(loss))
             os.system(f"cp {out}/samples/1/loss {out}/best.copied && cat {out}/best.pkl > /dev/null")
+            subprocess.Popen(["cp", out / "samples/1/loss", out / "best.started"]).wait()
             torch.save(loss, out / "new")
             os.replace(out / "new", out / "best.renamed")
         if epoch > patience and Path("again").exists():
@@ -108,7 +110,7 @@ def resume(join, monkeypatch, tmp_path):
         before = read_best()
         Path("again").touch()
         ended = join(*words, file=__file__, **arguments)
-        assert len(before) == 5 and not [*Path().glob(".stretto-undo*"), *Path().glob(".stretto-archive*")]
+        assert len(before) == 6 and not [*Path().glob(".stretto-undo*"), *Path().glob(".stretto-archive*")]
         return before, ended
 
     return run

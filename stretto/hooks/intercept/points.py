@@ -233,7 +233,7 @@ ADD_EVENT = Point(
 TERMINAL_WRITE = Point(order=[Feature.REPLAY, Feature.JOURNAL])  # Of sys.stdout and sys.stderr.
 MEMMAP_WRITE = Point("numpy:memmap.__setitem__", order=[Feature.JOURNAL])
 PROGRAM = Point("os:system", "subprocess:run", "subprocess:call", order=[Feature.FILE_GUARD, Feature.JOURNAL])
-PROGRAM_START = Point("subprocess:Popen.__init__", order=[Feature.JOURNAL])
+PROGRAM_START = Point("subprocess:Popen.__init__", order=[Feature.FILE_GUARD, Feature.JOURNAL])
 PROGRAM_END = Point("subprocess:Popen.wait", order=[Feature.JOURNAL])
 DATABASE = Point("sqlite3.dbapi2:connect", order=[Feature.JOURNAL])
 EXIT = Point("sys:exit", order=[Feature.JOURNAL, Feature.RANK])
