@@ -41,7 +41,7 @@ def make_training():
     return train_epoch
 
 
-def overfit(machine, patience=99, invents=False):
+def overfit(machine, patience=99, invents=False, starts_program=False):
     """The first epoch is the best. All scripts fail once, after the sixth."""
     out = Path(f"out-{machine}")
     shutil.rmtree(out / "samples", ignore_errors=True)
@@ -63,7 +63,8 @@ def overfit(machine, patience=99, invents=False):
             torch.save(loss, out / "best.pt")
             (out / "best.pkl").write_bytes(pickle.dumps(loss))
             os.system(f"cp {out}/samples/1/loss {out}/best.copied && cat {out}/best.pkl > /dev/null")
-            subprocess.Popen(["cp", out / "samples/1/loss", out / "best.started"]).wait()
+            if starts_program:
+                subprocess.Popen(["sh", "-c", f"echo $$ > {machine}.started"]).wait()
             torch.save(loss, out / "new")
             os.replace(out / "new", out / "best.renamed")
         if epoch > patience and Path("again").exists():
@@ -110,7 +111,7 @@ def resume(join, monkeypatch, tmp_path):
         before = read_best()
         Path("again").touch()
         ended = join(*words, file=__file__, **arguments)
-        assert len(before) == 6 and not [*Path().glob(".stretto-undo*"), *Path().glob(".stretto-archive*")]
+        assert len(before) == 5 and not [*Path().glob(".stretto-undo*"), *Path().glob(".stretto-archive*")]
         return before, ended
 
     return run
@@ -126,6 +127,15 @@ def test_what_a_script_writes_before_it_has_caught_up_replaces_no_file(resume, d
     assert bool(undone) == (division == "--divide=epochs"), "there, the script has trained that model"
     assert Path("out-0", ARCHIVE).exists() == (division == "--divide=epochs")
     assert Path("out-0/log").read_text().split()[-1] == "8", "a file that the script holds open stays its own"
+
+
+def test_a_program_that_a_replay_starts_replaces_no_file(join, resume):
+    words = ("overfit", "--strategy=allreduce", "--output=out-{machine}", "--restarts=0")
+    assert join(*words, file=__file__, starts_program=True).code == 1
+    before = Path("0.started").read_text()
+    Path("again").touch()
+    assert join(*words, file=__file__, starts_program=True).code == 0
+    assert Path("0.started").read_text() == before
 
 
 def test_a_run_fails_rather_than_end_with_a_file_that_a_replay_has_invented(resume):
