@@ -35,7 +35,7 @@ from .intercept.store_port import replace_store_ports
 from .intercept.transparency import hide_hooks
 from .loss.check import LossCheck
 from .loss.plain_loop import PlainLoop
-from .messages.leader import Briefing
+from .messages.leader import ROWS, Briefing
 from .past.last_checkpoint import LastCheckpoint
 from .past.loop import LoopPast
 from .restarted_files import guard_files
@@ -181,7 +181,7 @@ def _install_features(
         return [texts[0] for texts in rank.leader.gather(place, own, is_in_step=True).values()]
 
     def exchange(own: bytes) -> list[bytes]:
-        return rank.gradients.exchange_early(own) or [*map(b64decode, gather("values", b64encode(own).decode()))]
+        return rank.gradients.exchange_early(own) or [*map(b64decode, gather(ROWS, b64encode(own).decode()))]
 
     training.on_estimates = lambda clause: _say(_ESTIMATES.format(clause))
     values = WholeValues(exchange, training.note_estimates)

@@ -43,6 +43,8 @@ def check(join, monkeypatch):
                 assert printed["evaluated"] == pytest.approx(true["evaluated"], rel=1e-4)
                 assert printed["loss"] == pytest.approx(true["loss"], rel=0.05)
                 assert printed["accuracy"] == pytest.approx(true["accuracy"], abs=0.2)
+                if "unless the loop decides" not in ended.said:
+                    assert printed == pytest.approx(true, rel=1e-4)
         return ended.said
 
     return run
@@ -51,7 +53,7 @@ def check(join, monkeypatch):
 @pytest.mark.parametrize("seed", list_seeds([10, 35], [1, 2, 4, 12, 23, 25, 46, 48]))
 def test_a_loop_prints_and_trains_as_it_does_alone_or_gets_no_claim(check, seed, record_property):
     said = check(seed)
-    record_property("outcome", ("slice each batch" in said, "It matches" in said))
+    record_property("outcome", ("slice each batch" in said, "It matches" in said, "unless the loop" in said))
 
 
 def test_all_machines_skip_the_batch_that_one_skips_and_evaluate_all_samples(check):
@@ -69,7 +71,9 @@ def test_a_guard_that_begins_after_the_test_also_holds_for_all_machines(check):
 
 
 @pytest.mark.parametrize(
-    "seed", [1071, 1040, 2008], ids=["a skip beside a loss", "a replayed table", "weights that add up to the size"]
+    "seed",
+    [1071, 1040, 2008, 3021],
+    ids=["a skip beside a loss", "a replayed table", "weights that add up to the size", "a skip after a restart"],
 )
 def test_these_coincidences_lead_to_no_false_claim(check, seed):
     check(seed)

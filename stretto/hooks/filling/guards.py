@@ -1,7 +1,8 @@
 """Lets all machines skip a batch if one does, as with ``if not loss.isfinite(): continue``.
 
 A machine that has begun its backward pass cannot take back the rest of its iteration. So the machines compare the very
-value that the loop reads, which costs a round trip.
+value that the loop reads, which costs a round trip. They do so even if it is the whole batch's, since one of them
+may have only that of its slice.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ def is_check(name: str, args: Any) -> bool:
     return name in ("isnan", "isinf") or (name in ("eq", "ne") and args[0] is args[1])
 
 
-def _is_loss(x: Tensor) -> bool:
+def is_loss(x: Tensor) -> bool:
     return x.grad_fn is not None and not x.ndim and find_base(x) is x
 
 
@@ -50,7 +51,7 @@ class Guards:
         fraction: this machine's part of the batch.
         gather: returns the texts of all machines at a place.
         on_overruled: called if the machines have differed, with whether a value that is not finite was the cause.
-        is_whole: returns whether a tensor has the value of the whole batch already.
+        is_whole_loss: returns whether the loop reads a tensor in place of a loss, with the value of the whole batch.
     """
 
     def __init__(
@@ -59,9 +60,9 @@ class Guards:
         fraction: float,
         gather: Callable[[str, str], list[str]],
         on_overruled: Callable[[bool], None],
-        is_whole: Callable[[Tensor], bool],
+        is_whole_loss: Callable[[Tensor], bool],
     ) -> None:
-        self._is_whole = is_whole
+        self._is_whole_loss = is_whole_loss
         self._usual = usual
         self._fraction = fraction
         self._gather = gather
@@ -79,13 +80,12 @@ class Guards:
         x = args[0]
         key = self._reads.identify(result)
         examined, self._examined = self._examined, []
-        if self._is_whole(x):
-            return result
+        reads_loss = is_loss(x) or self._is_whole_loss(x)
         is_untested = not self._usual and self._mean is None  # as after a warm-up
-        if isinstance(result, bool) and examined and (key in self._usual or (is_untested and _is_loss(examined[0]))):
+        if isinstance(result, bool) and examined and (key in self._usual or (is_untested and is_loss(examined[0]))):
             is_broken = not all(one.isfinite().all() for one in examined) and has_tokens()
             x.data.fill_(result := self._vote(key, result, is_broken=is_broken))
-        elif isinstance(result, float) and (key in self._usual or (is_untested and _is_loss(x))):
+        elif isinstance(result, float) and (key in self._usual or (is_untested and reads_loss)):
             self._mean = x, result, self._average(key, result, has_tokens=has_tokens())
         if self._mean is not None and x.data_ptr() == self._mean[0].data_ptr() and repr(result) == repr(self._mean[1]):
             return self._mean[2]

@@ -35,6 +35,7 @@ from ..shared.torch_internals import (
     without_functions,
 )
 from ..shared.unrecorded import unrecorded
+from .guards import is_loss
 from .layouts import Layout, fits, list_rows
 from .rows import Fill, Rows
 from .sources import MAX_BATCH_BYTES, MAX_OUTPUT_BYTES, OwnRows, Source, list_tensors_with_rows, unpack
@@ -107,7 +108,7 @@ class WholeValues:
         self._has_masks = False
         self._passes_left = 0
         self._copies: list[Tensor] = []
-        self._latest_read: Tensor | None = None
+        self._read_loss: Tensor | None = None
 
     # The batches
 
@@ -232,6 +233,8 @@ class WholeValues:
 
     def after_pass(self, attachments: list[bytes], loss: Tensor | None) -> None:
         """Take what has come with the sum of a backward pass's gradients, and give the ``loss`` its whole value."""
+        if _OFF in attachments and self._gives_numbers:
+            self._give_up()
         if self._own is None:
             return
         with _OwnWork():
@@ -330,10 +333,8 @@ class WholeValues:
             if (value := self.tape.find(x)) is None:
                 return x
             whole = self._read_rows(x) if value.has_rows else self._read_number(x, value)
-        if whole is None:
-            return x
-        self._latest_read = whole
-        return whole
+            self._read_loss = whole if is_loss(x) else None
+        return x if whole is None else whole
 
     def _read_rows(self, x: Tensor) -> Tensor | None:
         """Before its backward pass, the loop may compute its targets from them."""
@@ -365,9 +366,9 @@ class WholeValues:
             return None
         return whole
 
-    def is_whole(self, x: Tensor) -> bool:
-        """Return whether :meth:`read` has just returned this."""
-        return self._latest_read is not None and x.data_ptr() == self._latest_read.data_ptr()
+    def is_whole_loss(self, x: Tensor) -> bool:
+        """Return whether :meth:`read` has just returned this for a loss."""
+        return self._read_loss is not None and x.data_ptr() == self._read_loss.data_ptr()
 
     # The loop's calls
 

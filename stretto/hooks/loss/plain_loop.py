@@ -86,7 +86,7 @@ class PlainLoop:
         values = self.filling.values
         guards = None
         if self._can_gather and not self._controller.orders.has_whole_steps:
-            guards = Guards(layout.guards, self._slices.latest or 0.0, self._gather, on_overruled, values.is_whole)
+            guards = Guards(layout.guards, self._slices.latest or 0.0, self._gather, on_overruled, values.is_whole_loss)
             own = self._slices.find_own_rows(current)
             rows = layout.batches.get(current.source, False)
             values.begin_batch(rows, content, fill, own, findings.passes, has_masks=findings.has_masks)

@@ -12,6 +12,8 @@ from typing import Final
 from ..encoding import Message
 
 # The actions that the protocol must understand. An adapter may name others, such as a save.
+ROWS: Final = "rows of a batch"
+"""The topic of a gather that only some scripts may make, before they come to the place of the others."""
 STOP: Final = "stop"
 RETRY: Final = "retry"
 ENDING: Final = "end of training"

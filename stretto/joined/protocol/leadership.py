@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from stretto.hooks.messages.leader import ENDING, OFFSET, RETRY, STOP, Answer, Briefing, Decision, Question
+from stretto.hooks.messages.leader import ENDING, OFFSET, RETRY, ROWS, STOP, Answer, Briefing, Decision, Question
 from stretto.joined.protocol import events
 from stretto.joined.protocol.attendance import find_awaited, is_active
 from stretto.joined.protocol.run_state import RunConfig, RunState
@@ -108,7 +108,11 @@ def _answer_at_once(
 
 
 def _gather_parts(questions: Mapping[int, Question]) -> dict[int, Answer]:
-    """This needs no leader. A script does for itself what the absent ones would have supplied."""
+    """This needs no leader. A script does for itself what the absent ones would have supplied.
+
+    Scripts that ask for rows go first, so that the others can still meet them at their own place.
+    """
+    questions = {machine: one for machine, one in questions.items() if one.topic == ROWS} or questions
     return {
         machine: Answer(parts={m: other.parts for m, other in questions.items() if other.topic == question.topic})
         for machine, question in questions.items()
