@@ -219,6 +219,7 @@ def lightning(accumulation, fails_at=None):
             super().__init__()
             self.model = model
             self.accuracy = torchmetrics.Accuracy("multiclass", num_classes=CLASSES)
+            self.mean = torchmetrics.MeanMetric()
             self.area = torchmetrics.AUROC("multiclass", num_classes=CLASSES)
 
         def training_step(self, batch, _):
@@ -230,6 +231,9 @@ def lightning(accumulation, fails_at=None):
             self.log("loss", loss, on_step=True, on_epoch=True)
             self.log("hits", (scores.argmax(1) == y).float().sum(), on_step=False, on_epoch=True, reduce_fx="sum")
             self.log("size", scores.square().mean(), on_step=False, on_epoch=True, batch_size=32)
+            self.log("total", loss, on_step=False, on_epoch=True, reduce_fx="sum")
+            self.mean(loss)
+            self.log("mean", self.mean, on_step=False, on_epoch=True)
             self.accuracy(scores, y)
             self.log("accuracy", self.accuracy, on_step=True, on_epoch=True)
             self.area.update(scores, y)

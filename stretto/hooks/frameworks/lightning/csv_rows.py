@@ -15,12 +15,12 @@ from typing import Any, Final
 from ...intercept.patch import Function
 
 LAST_ROW: Final = "_stretto_last_row"
-"""The attribute of a writer with the step of the last row in its file, and how many rows in a row have that step."""
+"""The attribute of a writer with the step of the last row in its file, and the number of last rows with that step."""
 
 
 def save_rows(original: Function, writer: Any, /) -> None:
     """Replaces ``ExperimentWriter.save``."""
-    last, count = getattr(writer, LAST_ROW, (-1, 0))
+    last, count = getattr(writer, LAST_ROW, [-1, 0])
     for step in (float(row.get("step", -1)) for row in writer.metrics):
         count = count + 1 if step == last else 1
         last = step
@@ -40,4 +40,5 @@ def cut_later_rows(writer: Any, cut: Callable[[Path, int], None]) -> None:
             return
         while steps and (steps[-1] > last or steps[-count - 1 :] == [last] * (count + 1)):
             steps.pop()
-        cut(path, sum(map(len, [header, *lines[: len(steps)]])))
+        if steps[-1:] == [last]:  # (otherwise its steps do not rise, or it lacks that row)
+            cut(path, sum(map(len, [header, *lines[: len(steps)]])))

@@ -39,7 +39,7 @@ class MetricStates:
             yield from ((f"{name}/{attribute}", metric, attribute) for attribute in metric._reductions)
 
     def begin_step(self) -> None:
-        self._updates = {name: metric._update_count for name, metric in self._metrics.items()}
+        self._updates = {name: _count_updates(metric) for name, metric in self._metrics.items()}
         self._before = {}
         for key, metric, attribute in self._list_states():
             if isinstance(state := getattr(metric, attribute), list):
@@ -47,20 +47,37 @@ class MetricStates:
             elif state.nbytes <= _MAX_BYTES:
                 self._before[key] = state.detach().clone()
 
-    def list_changes(self) -> dict[str, Tensor]:
-        """Return what this machine has added to each state. Each item of a list has its number after the name."""
+    def list_changes(self, fraction: float) -> dict[str, Tensor]:
+        """Return what this machine has added to each state, with its ``fraction`` of each batch.
+
+        Each item of a list has its number after the name.
+        """
         changes = {}
         for key, metric, attribute in self._list_states():
-            if (updates := metric._update_count - self._updates[key.rpartition("/")[0]]) == 0:
+            if (updates := _count_updates(metric) - self._updates[key.rpartition("/")[0]]) == 0:
                 continue
-            added = self._find_added(key, metric, attribute) if updates > 0 else None  # (else the script has reset it)
+            factor = self._find_factor(key.rpartition("/")[0], metric, updates, fraction)
+            added = None if factor is None else self._find_added(key, metric, attribute, factor)
             if added is None or sum(x.nbytes for x in added) > _MAX_BYTES:
                 changes[f"{key} {_FAILED}"] = torch.empty(0, device="cpu")
             else:
                 changes |= {f"{key} {number}": x.detach() for number, x in enumerate(added)}
         return changes
 
-    def _find_added(self, key: str, metric: Any, attribute: str) -> list[Tensor] | None:
+    def _find_factor(self, name: str, metric: Any, updates: int, fraction: float) -> float | None:
+        """Return how much this machine's updates count; None if that is unknown, as after a reset.
+
+        A metric that aggregates any numbers may get one for each sample, or one for each batch, such as its loss.
+        """
+        if updates < 0 or is_one_of(metric, {"Running"}):
+            return None
+        if fraction == 1 or not is_one_of(metric, {"BaseAggregator"}):
+            return 1
+        if not is_one_of(metric, {"MeanMetric"}):
+            return None
+        return fraction if round(float(metric.weight) - float(self._before[f"{name}/weight"])) == updates else 1
+
+    def _find_added(self, key: str, metric: Any, attribute: str, factor: float) -> list[Tensor] | None:
         state = getattr(metric, attribute)
         before = self._before.get(key)
         if isinstance(state, list):
@@ -68,7 +85,7 @@ class MetricStates:
             return state[before:] if is_appended else None
         if not isinstance(before, Tensor) or (reduction := _name_reduction(metric, attribute)) not in _REDUCTIONS:
             return None
-        return [state - before.to(state.device) if reduction == "sum" else state]
+        return [(state - before.to(state.device)) * factor if reduction == "sum" else state]
 
     def merge(self, machines: Sequence[dict[str, Tensor]]) -> str:
         """Take what :meth:`list_changes` has returned on these. Return the name of a metric that it lacks, if any."""
@@ -81,18 +98,24 @@ class MetricStates:
                 failed.add(key.rpartition("/")[0])
         for key, metric, attribute in self._list_states():
             if key in by_state and key.rpartition("/")[0] not in failed:
-                self._add(metric, attribute, self._before[key], [x.to(metric.device) for x in by_state[key]])
+                self._add(metric, attribute, self._before[key], by_state[key])
         return min(failed, default="")
 
     def _add(self, metric: Any, attribute: str, before: Any, added: list[Tensor]) -> None:
         if isinstance(before, int):
-            setattr(metric, attribute, [*getattr(metric, attribute)[:before], *added])
+            device = "cpu" if metric.compute_on_cpu else metric.device
+            setattr(metric, attribute, [*getattr(metric, attribute)[:before], *(x.to(device) for x in added)])
         else:
             state = before.to(metric.device)
             for x in added:
-                state = _REDUCTIONS[_name_reduction(metric, attribute)](state, x)
+                state = _REDUCTIONS[_name_reduction(metric, attribute)](state, x.to(metric.device))
             setattr(metric, attribute, state)
         metric._computed = None
+
+
+def _count_updates(metric: Any) -> int:
+    """A running window counts them in an attribute of its own."""
+    return int(getattr(metric, "_num_vals_seen", metric._update_count))
 
 
 def _name_reduction(metric: Any, attribute: str) -> str:

@@ -22,7 +22,7 @@ MONITORS: Final = {"Checkpoint", "EarlyStopping"}
 _FOLDER: Final = "<dirpath>"
 """Stands for a callback's folder, which may differ by machine."""
 _TENSOR: Final = "<tensor>"
-_OF_WRITER: Final = (LAST_ROW, "metrics", "metrics_keys")
+_OF_WRITER: Final = (LAST_ROW, "metrics")
 _OF_SAVER: Final = ("_last_checkpoint_saved", "_last_global_step_saved")
 _OF_RESULT: Final = ("value", "cumulated_batch_size", "_forward_cache", "_update_count", "has_reset")
 
@@ -105,7 +105,7 @@ class LightningState:
     def _list_unlogged(self) -> dict[str, tuple[Any, tuple[str, ...]]]:
         """Return what has the rows and the means that are not in a log yet, and what the next checkpoint follows."""
         writers = (one.experiment for one in self._trainer.loggers if is_one_of(one, {"CSVLogger"}))
-        names = _OF_WRITER if self._is_alone() else _OF_WRITER[:2]  # (each machine has a header of its own)
+        names = (*_OF_WRITER, "metrics_keys") if self._is_alone() else _OF_WRITER  # (each file has its header)
         found: dict[str, Any] = {f"log {number}": (one, names) for number, one in enumerate(writers)}
         if self._is_alone():
             found |= {f"saver {number}": (one, _OF_SAVER) for number, one in enumerate(self.savers)}

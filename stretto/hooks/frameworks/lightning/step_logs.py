@@ -106,10 +106,10 @@ class StepLogs:
             if loss is not None and self._trainer.accumulate_grad_batches == 1:
                 tokens = self._controller.work.tokens
                 parts[-1] = parts[-1]._replace(loss=loss.sum().item(), tokens=tokens and tokens.own)
-            return pack_tensors(parts, self._states.list_changes())
+            return pack_tensors(parts, self._states.list_changes(parts[-1].fraction))
 
     def end_step(self, attachments: Sequence[bytes], micro_batches: int) -> None:
-        """Take what :meth:`pack` has returned on all machines. There is nothing if this one trains alone."""
+        """Take what :meth:`pack` has returned on all machines. This one's is the first. Alone, it has none."""
         if self._parts and attachments:
             with without_modes(), unrecorded, torch.no_grad():
                 self._log_again([*map(_unpack, filter(None, attachments))], micro_batches)
@@ -118,7 +118,7 @@ class StepLogs:
 
     def _log_again(self, machines: list[tuple[list[_Part], dict[str, Tensor]]], micro_batches: int) -> None:
         note_estimates = self._controller.training.note_estimates
-        if _covers(machines[0][0], micro_batches):  # (its own)
+        if _covers(machines[0][0], micro_batches):
             return
         whole = [one for one in machines if _covers(one[0], micro_batches)]
         chosen = whole[:1] or [one for one in machines if any(part.fraction for part in one[0])]
@@ -127,7 +127,7 @@ class StepLogs:
             note_estimates("a step has lacked some of its samples")
             return
         if name := self._states.merge([changes for _, changes in chosen]):
-            note_estimates(f"the state of {name} is too large to send, or is no sum or list")
+            note_estimates(f"the machines cannot add up the state of {name}")
         by_call = defaultdict[tuple[int, str, int], list[tuple[_Part, _Logged]]](list)
         for part in parts:
             for number, one in enumerate(part.logged):
@@ -146,9 +146,11 @@ class StepLogs:
         result = self._results[key]
         if any(one.value is None for _, one in calls):
             return
-        is_loss = all(part.tokens is not None and one.value == part.loss for part, one in calls)
-        if result.is_tensor and len(calls) > 1 and not all(one.value == part.loss for part, one in calls):
-            self.inexact.add(key.removeprefix(_OF_TRAINING_STEP))
+        is_loss = all(one.value == part.loss for part, one in calls)
+        if result.is_tensor and len(calls) > 1 and not is_loss:
+            self.inexact.add(name := key.removeprefix(_OF_TRAINING_STEP))
+            if not (result.meta.is_mean_reduction or _are_counts(calls, result.meta)):
+                self._controller.training.note_estimates(f"{name!r} may be a sum, a mean or an extreme of its batch")
         value, batch_size = _combine(calls, result.meta, is_loss=is_loss)
         if result.is_tensor:
             self._results.update_metrics(key, result.value.new_tensor(value), batch_size)
@@ -171,16 +173,20 @@ def _covers(parts: Sequence[_Part], micro_batches: int) -> bool:
     return all(math.isclose(fraction, 1) for fraction in fractions)
 
 
+def _are_counts(calls: list[tuple[_Part, _Logged]], meta: Any) -> bool:
+    return meta.is_sum_reduction and all(one.value.is_integer() for _, one in calls)
+
+
 def _combine(calls: list[tuple[_Part, _Logged]], meta: Any, *, is_loss: bool) -> tuple[float, int]:
     """Return the value and the size of a batch. A script may pass its size as a constant, or may count its tokens."""
     values = [one.value for _, one in calls]
     sizes = [one.batch_size for _, one in calls]
     is_constant = len(set(sizes)) == 1 and any(one.batch_size != part.samples for part, one in calls)
     batch_size = sizes[0] if is_constant else sum(sizes)
-    if not meta.is_mean_reduction:
-        return (max if meta.is_max_reduction else min if meta.is_min_reduction else sum)(values), batch_size
+    if _are_counts(calls, meta) and not is_loss:
+        return sum(values), batch_size
     weights: Sequence[float] = [part.fraction for part, _ in calls] if is_constant else sizes
-    if is_loss and any(part.tokens for part, _ in calls):
+    if is_loss and any(part.tokens for part, _ in calls) and all(part.tokens is not None for part, _ in calls):
         weights = [part.tokens or 0.0 for part, _ in calls]
     total = sum(x * weight for x, weight in zip(values, weights, strict=True) if weight)
     return total / (sum(weights) or 1), batch_size
