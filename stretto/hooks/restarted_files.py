@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from subprocess import TimeoutExpired
+from threading import get_ident
 from typing import Any, Final
 
 from torch.utils.data import get_worker_info
@@ -50,7 +51,7 @@ class CatchUpFiles:
         self._has_undone = False
         self._programs: dict[Any, tuple[list[Path], ExitStack]] = {}
         """Those that a replay has started, and that may still write these files."""
-        self._waits_for_program = False
+        self._waiting_thread: int | None = None
         self._created: set[Path] = set()
         self._unchanged: dict[Path, float] = {}
         """The files that a replay believes to have replaced, and when the run has done that."""
@@ -141,13 +142,13 @@ class CatchUpFiles:
         return self.lacks_weights
 
     def run_program(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
-        with self._guarding(args, kwargs), assigned(self, "_waits_for_program", True):
+        with self._guarding(args, kwargs), assigned(self, "_waiting_thread", get_ident()):
             return proceed(*args, **kwargs)
 
     def start_program(self, proceed: Function, program: Any, /, *args: Any, **kwargs: Any) -> None:
         """The script need not wait for it, so each step looks whether it has ended."""
         with ExitStack() as guarding:
-            paths = [] if self._waits_for_program else guarding.enter_context(self._guarding(args, kwargs))
+            paths = [] if self._waiting_thread == get_ident() else guarding.enter_context(self._guarding(args, kwargs))
             proceed(program, *args, **kwargs)
             if files := list(filter(os.path.isfile, paths)):
                 self._programs[program] = files, guarding.pop_all()
@@ -158,8 +159,8 @@ class CatchUpFiles:
         for program in list(self._programs):
             with suppress(TimeoutExpired):
                 program.wait(max(0.0, deadline - time.monotonic()))
-            if program.returncode is not None or seconds is not None:
-                self._programs.pop(program)[1].close()
+            if (program.returncode is not None or seconds is not None) and (ended := self._programs.pop(program, None)):
+                ended[1].close()
                 self._has_originals = True
 
     @contextmanager

@@ -213,6 +213,23 @@ def test_a_shell_script_may_ignore_an_error_that_comes_back(jobs):
     assert training.said.count("although its command has gone on") == 1
 
 
+def test_a_sweep_goes_on_after_two_settings_that_always_fail(jobs):
+    source = LOOP + "    assert step < int(sys.argv[1])\nos.rename('out/model.pt', f'out/{sys.argv[1]}.pt')"
+    training = jobs(source=source, shell="for limit in '30', '20', '99':\n    run_children([([limit], {})])")
+    assert training.run() == 0 and not training.list_differences()
+    assert training.said.count("although its command has gone on") == 2
+
+
+def test_the_next_training_of_a_shell_script_does_not_begin_after_a_crash(jobs):
+    source = """
+        torch.manual_seed(len(os.listdir("out")))
+        list(make_steps(nn.Linear(4, 1)))
+        os.rename("out/model.pt", f"out/{sys.argv[1]}.pt")
+    """
+    training = jobs(source=source, shell="for name in 'a', 'b':\n    run_children([([name], {})])")
+    assert training.run(Stop(0.25, "crash")) == 0 and is_as_alone(training)
+
+
 def test_a_script_that_ends_at_once_has_not_crashed(jobs):
     training = jobs(source=LOOP + "    pass\nos._exit(0)", shell=IGNORES_FAILURES)
     assert training.run() == 0 and is_as_alone(training) and "starts again" not in training.said

@@ -383,7 +383,7 @@ class Rank:
         self._has_loaded_state = counted > seen or (seen == 0 and any(optimizer.state.values()))
         self._controller.counter.begin_training(loaded_steps=counted if counted > seen else None)
         self._model = RankModel(self._modules, self._connect(), self.own_state.tensors)
-        CrashMark(self._connect()).install()
+        CrashMark(self._connect()).wait_for_verdict()
         self.own_state.list_module_tensors = partial(self._model.list_untrained, self._optimizers)
         if self._connect().ranks == 1:  # (of several ranks, usually only one saves)
             self.saves = UnannouncedSaves(
@@ -573,7 +573,7 @@ class Rank:
     # Each sync point
 
     def _sync(self, model: RankModel, *, before_save: bool = False) -> None:
-        if not self._controller.syncs.has_synced:
+        if is_first := not self._controller.syncs.has_synced:
             points.BEFORE_FIRST_SYNC.fire()
         self.is_sync_in_step = not before_save
         self.own_state.logs.pass_sync_point(self._controller.counter.global_step, is_in_step=not before_save)
@@ -596,6 +596,8 @@ class Rank:
             self._interval.after_sync(is_full=arrival.needs_full_sync)
             self._controller.end_sync(orders, before_save=before_save)
             self.past.receive(orders.record, arrival.rank)
+        if is_first:
+            CrashMark(self._connect()).set()
         if orders.steps is None:
             self._is_linked = False
         else:

@@ -158,7 +158,8 @@ class Command:
             raise UsageError(
                 f"cannot start {hide_secrets(words)[0]!r} ({e.strerror}); check the spelling, and PATH"
             ) from None
-        self.escapes = EscapeSearch(self._process.pid, _STARTUP)
+        self.pid = self._process.pid
+        self.escapes = EscapeSearch(self.pid, _STARTUP)
 
     @property
     def exit_code(self) -> int | None:

@@ -129,6 +129,7 @@ class ThisHost:
             first_steps=None if values is None else self._prepare_first_steps(values, config),
             leads=self._role.is_shown,
             failed_at=reached,
+            crashes=None if self.script is None else self.script.crashes,
             predecessors=0 if self.script is None else self.script.predecessors + bool(self.script.exit_code),
         )
         script.buffers = self.buffers

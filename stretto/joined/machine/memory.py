@@ -145,12 +145,18 @@ class SharedMemory:
         self._header[IS_UNFINISHED] = 0
         return is_unfinished
 
-    def find_crash(self) -> int:
-        """Return an exit code for the process of rank 0, if it is gone and has not ended well; otherwise 0."""
+    def find_crash(self, command: int) -> int:
+        """Return an exit code for the process of rank 0, if it is gone and has not ended well; otherwise 0.
+
+        If it is the process of the ``command`` itself, its own exit code tells.
+        """
         pid = self._header[TRAINING_PID]
-        if not pid or os.path.exists(f"/proc/{pid}"):
+        if pid in (0, command) or os.path.exists(f"/proc/{pid}"):
             return 0
         return 1 if self._header[HAS_RAISED] else 128 + signal.SIGKILL
+
+    def forget_crash(self) -> None:
+        self._header[TRAINING_PID] = 0
 
     def checksum_of(self, rank: int) -> int:
         """Of the model with which this rank has ended; 0 if it has not told."""

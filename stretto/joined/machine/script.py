@@ -41,6 +41,7 @@ from stretto.joined.launch import Launch
 from stretto.joined.machine import working_folder
 from stretto.joined.machine.command import Command, find_free_port
 from stretto.joined.machine.continuation import Continuation
+from stretto.joined.machine.crashes import IgnoredCrashes
 from stretto.joined.machine.earlier_files import close_undo_log, open_undo_log
 from stretto.joined.machine.first_steps import FirstSteps
 from stretto.joined.machine.life_cycle import LifeCycle
@@ -64,8 +65,6 @@ _SEARCH_SECONDS: Final = 1.0
 # The time that ranks get for an order, and the bytes for which they get one more second.
 _COPY_SECONDS: Final = 60.0
 _COPY_RATE: Final = 1e8
-_CRASH_SECONDS: Final = 3.0
-"""How long a command may take to report a crash of its training by its own exit code."""
 _KILLED_STARTS: Final = 5
 _MEASURED_ROUNDS: Final = 9
 """A step takes the median of this number of intervals, since some of them include an evaluation."""
@@ -101,11 +100,12 @@ class RunningScript:
         leads: bool = False,
         failed_at: int = 0,
         predecessors: int = 0,
+        crashes: IgnoredCrashes | None = None,
     ) -> None:
         self.predecessors = predecessors
         self._continuation = continuation
         self._failed_at = failed_at
-        self._crashed_in = failed_at if predecessors else None  # The step of the last crash of its training.
+        self.crashes = crashes or IgnoredCrashes(memory)
         self._leads = leads
         self._is_dry_run = is_dry_run
         self.briefing = briefing
@@ -168,8 +168,7 @@ class RunningScript:
         self._adopted: TrainingHistory | None = None
         self._effort = Effort()
         self._process = ""
-        self._crash = 0
-        self._crash_seen_at = math.inf
+        self.crashes.on_start()
         self.report: Report | None = None
 
     def _prepare_files(self, settings: Settings) -> tuple[Settings, str]:
@@ -249,7 +248,8 @@ class RunningScript:
     def may_have_successor(self) -> bool:
         """Whether it has failed in a way that need not repeat, and ``--restarts`` allows one more start."""
         is_killed_elsewhere = (self.exit_code or 0) > 128 and self.global_step != self._failed_at
-        is_new = self.global_step > self._failed_at or (is_killed_elsewhere and self.predecessors < _KILLED_STARTS)
+        is_elsewhere = is_killed_elsewhere or self.crashes.is_new
+        is_new = self.global_step > self._failed_at or (is_elsewhere and self.predecessors < _KILLED_STARTS)
         if self.state != "failed" or self._life.is_given_up or not is_new:
             return False
         return self._launch.restarts is None or self.predecessors < self._launch.restarts
@@ -296,7 +296,7 @@ class RunningScript:
         has_ended = self._ranks.have_ended or self._command.exit_code is not None
         if has_ended and (self.reason_to_train_again or self.mismatch):  # (a shell script would go on)
             self._kill(os.EX_TEMPFAIL)
-        elif has_ended and (code := self._find_exit_code()) is not None:
+        elif (code := self._find_exit_code()) is not None:
             if self._memory.pop_unfinished() and not code:
                 if not self._is_terminated and self.config.machines > 1:
                     logger.warning(
@@ -315,23 +315,9 @@ class RunningScript:
             self._search_for_escape()
 
     def _find_exit_code(self) -> int | None:
-        """Return the command's. But a shell script may go on after its training has crashed, and end with 0.
-
-        That is its right only if the crash has come back in the same step, since it would then happen alone too.
-        """
-        code = self._command.exit_code
-        crash = self._crash = self._crash or self._memory.find_crash()  # (the next training would replace the mark)
-        if code or not crash or self._is_terminated or self._is_dry_run or self.global_step == self._crashed_in:
-            return code
-        self._crash_seen_at = min(self._crash_seen_at, time.monotonic())
-        if code is None and time.monotonic() < self._crash_seen_at + _CRASH_SECONDS:
-            return None
-        logger.warning(
-            f"the training of machine {self.machine} has crashed after step {self.global_step:,}, although its command "
-            "has gone on. That counts as a failure of the command"
-        )
-        self._crashed_in = self.global_step
-        return crash
+        if self._is_terminated or self._is_dry_run:
+            return self._command.exit_code
+        return self.crashes.find_exit_code(self._command.exit_code, self._command.pid, self.machine, self.global_step)
 
     def _search_for_escape(self) -> None:
         self._search_at = time.monotonic() + _SEARCH_SECONDS

@@ -94,9 +94,19 @@ class MachineConnection:
         if self.rank == 0:
             self._header[IS_UNFINISHED] = is_unfinished
 
-    def publish_process(self, pid: int, *, has_raised: bool = False) -> None:
-        self._header[HAS_RAISED] = has_raised
+    @property
+    def training_pid(self) -> int:
+        return self._header[TRAINING_PID]
+
+    def mark_training(self, pid: int) -> None:
+        self._header[HAS_RAISED] = 0
         self._header[TRAINING_PID] = pid
+
+    def end_training(self, *, has_failed: bool) -> None:
+        if has_failed:
+            self._header[HAS_RAISED] = 1
+        else:
+            self._header[TRAINING_PID] = 0
 
     def publish_false_past(self) -> None:
         self._header[HAS_FALSE_PAST] = 1
