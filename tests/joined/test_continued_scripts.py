@@ -207,10 +207,12 @@ def test_a_training_that_is_killed_continues_although_its_shell_script_goes_on(j
     assert is_as_alone(training) and "although its command has gone on" in training.said
 
 
-def test_a_shell_script_may_ignore_an_error_that_comes_back(jobs):
+def test_an_error_that_comes_back_lets_the_shell_script_end_but_fails_the_run_and_keeps_its_save(jobs):
     training = jobs(source=LOOP + "    assert step < 30", shell=IGNORES_FAILURES + "open('out/done', 'w').close()")
-    assert training.run() == 0 and not training.list_differences()
-    assert training.said.count("although its command has gone on") == 1
+    assert training.run() == 1 and (training.project / "out/done").exists()
+    assert training.said.count("although its command has gone on") == 1 and "run has finished" not in training.said
+    training.run()
+    assert "and continues" in training.said
 
 
 def test_a_sweep_goes_on_after_two_settings_that_always_fail(jobs):

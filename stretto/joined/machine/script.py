@@ -333,6 +333,7 @@ class RunningScript:
         finished = ""
         if is_first := bool(first.frozen):
             self._holders.clear()
+            self.crashes.on_training()
             finished = self._process if self._process != first.process else ""
             self._process = first.process
         if finished:
