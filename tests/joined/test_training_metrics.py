@@ -244,7 +244,8 @@ def lightning(accumulation, fails_at=None):
             return torch.optim.SGD(self.parameters(), 0.05)
 
     logger = L.pytorch.loggers.CSVLogger(MACHINE, version=0)
-    options = {"enable_checkpointing": False, "enable_progress_bar": False, "enable_model_summary": False}
+    saver = L.pytorch.callbacks.ModelCheckpoint(f"{MACHINE}/best", "{epoch}", monitor="loss_epoch", save_top_k=2)
+    options = {"callbacks": [saver], "enable_progress_bar": False, "enable_model_summary": False}
     trainer = L.Trainer(
         max_epochs=3, accumulate_grad_batches=accumulation, logger=logger, log_every_n_steps=1, **options
     )
@@ -287,6 +288,7 @@ def test_the_logs_of_lightning_stay_so_if_the_run_goes_back(join, monkeypatch, f
     assert ended.code == 0 and "goes back to its last copy" in ended.said
     assert forked.ForkedPopen([sys.executable, __file__, "lightning", "alone", "accumulation=4"]).wait() == 0
     torch.testing.assert_close(ended.saved(0), ended.saved("alone"), rtol=1e-4, atol=1e-5)
+    assert sorted(os.listdir("0/best")) == sorted(os.listdir("alone/best"))
 
 
 def test_a_read_before_the_backward_pass_needs_no_other_machine_to_make_it(join):

@@ -230,7 +230,7 @@ class _Fitting:
         """What ``training_step`` logs may cover only this machine's batches, or be no mean over the samples."""
         trainer = self._trainer
         logged = self._logs.inexact
-        if not self._logs.are_shared or self._controller.training.estimates:
+        if not self._logs.are_shared:
             logged = {key.removeprefix("training_step.") for key in trainer._results}
         names = {name + ending for name in logged for ending in ("", "_step", "_epoch")}
         stoppers = [one for one in trainer.callbacks if is_one_of(one, {"EarlyStopping"})]

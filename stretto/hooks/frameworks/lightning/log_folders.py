@@ -12,12 +12,15 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from ...intercept.patch import replace
+from ...shared.checkpoints import read_step
 from ..context import AdapterContext
 from ..signatures import has
 from .csv_rows import save_rows
+
+_OF_SAVER: Final = ("file_exists(self, filepath, trainer)", "_save_checkpoint(self, trainer, filepath)")
 
 
 class LogFolders:
@@ -34,9 +37,10 @@ class LogFolders:
         writer = loggers.csv_logs.ExperimentWriter
         kinds = loggers.CSVLogger, loggers.TensorBoardLogger
         saver = sys.modules[f"{package}.callbacks"].ModelCheckpoint
-        can_append = has(writer, "_check_log_dir_exists") and has(saver, "file_exists(self, filepath, trainer)")
+        can_append = has(writer, "_check_log_dir_exists") and all(has(saver, need) for need in _OF_SAVER)
         if can_append and all(has(kind, "_get_next_version") for kind in kinds):
             replace(saver, "file_exists", self._exists)
+            replace(saver, "_save_checkpoint", self._save_checkpoint)
             replace(writer, "_check_log_dir_exists", self._keep_rows)
             replace(writer, "save", self._save)
             for kind in kinds:
@@ -73,9 +77,14 @@ class LogFolders:
         if len(writer.metrics_keys) > columns and "://" not in writer.metrics_file_path:
             self._context.rank.own_state.logs.claim(Path(writer.metrics_file_path).resolve())
 
+    def _save_checkpoint(self, original: Callable[..., None], saver: Any, trainer: Any, filepath: Any) -> None:
+        original(saver, trainer, filepath)
+        if "://" not in str(filepath):
+            self._context.rank.own_state.logs.claim(Path(filepath).resolve())
+
     def _exists(self, original: Callable[..., bool], saver: Any, filepath: Any, trainer: Any) -> bool:
         """The checkpoint that an earlier start has saved for this very step is replaced, and gets no ``-v1``."""
         path = Path(filepath).resolve()
-        is_of_step = re.search(rf"step={trainer.global_step}\b", path.name) and self._taken.intersection(path.parents)
-        is_repeated = is_of_step and path.is_file() and path.stat().st_mtime < self._started
+        is_earlier = path in self._list_earlier_logs() and path.stat().st_mtime < self._started
+        is_repeated = is_earlier and read_step(path) == trainer.global_step
         return original(saver, filepath, trainer) and not trainer.strategy.broadcast(bool(is_repeated))

@@ -87,8 +87,8 @@ class MetricStates:
             return None
         return [(state - before.to(state.device)) * factor if reduction == "sum" else state]
 
-    def merge(self, machines: Sequence[dict[str, Tensor]]) -> str:
-        """Take what :meth:`list_changes` has returned on these. Return the name of a metric that it lacks, if any."""
+    def merge(self, machines: Sequence[dict[str, Tensor]]) -> dict[str, Any]:
+        """Take what :meth:`list_changes` has returned on these. Return the metrics that stay this machine's."""
         by_state: dict[str, list[Tensor]] = {}
         failed = set()
         for name, x in (pair for changes in machines for pair in changes.items()):
@@ -99,7 +99,7 @@ class MetricStates:
         for key, metric, attribute in self._list_states():
             if key in by_state and key.rpartition("/")[0] not in failed:
                 self._add(metric, attribute, self._before[key], by_state[key])
-        return min(failed, default="")
+        return {name: metric for name, metric in self._metrics.items() if name in failed}
 
     def _add(self, metric: Any, attribute: str, before: Any, added: list[Tensor]) -> None:
         if isinstance(before, int):

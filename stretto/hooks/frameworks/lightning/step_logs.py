@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Final, NamedTuple
 
@@ -125,9 +125,11 @@ class StepLogs:
         parts = [part for own, _ in chosen for part in own]
         if not _covers(parts, micro_batches):
             note_estimates("a step has lacked some of its samples")
+            self.inexact |= set(map(_name_of, self._results))
             return
-        if name := self._states.merge([changes for _, changes in chosen]):
-            note_estimates(f"the machines cannot add up the state of {name}")
+        if failed := self._states.merge([changes for _, changes in chosen]):
+            note_estimates(f"the machines cannot add up the state of {min(failed)}")
+            self._distrust(failed.values())
         by_call = defaultdict[tuple[int, str, int], list[tuple[_Part, _Logged]]](list)
         for part in parts:
             for number, one in enumerate(part.logged):
@@ -139,7 +141,13 @@ class StepLogs:
             if key in self._results:
                 self._log(key, calls)
             elif self._context.rank.leader.is_here:
-                note_estimates(f"only other machines have logged {key.removeprefix(_OF_TRAINING_STEP)!r}")
+                note_estimates(f"only other machines have logged {_name_of(key)!r}")
+
+    def _distrust(self, metrics: Collection[Any]) -> None:
+        """The script may log these objects, or what they compute at the end of an epoch."""
+        for key, result in self._results.items():
+            if not key.startswith(_OF_TRAINING_STEP) or any(vars(result).get("value") is one for one in metrics):
+                self.inexact.add(_name_of(key))
 
     def _log(self, key: str, calls: list[tuple[_Part, _Logged]]) -> None:
         """Update a result with the slices of one micro-batch."""
@@ -148,7 +156,7 @@ class StepLogs:
             return
         is_loss = all(one.value == part.loss for part, one in calls)
         if result.is_tensor and len(calls) > 1 and not is_loss:
-            self.inexact.add(name := key.removeprefix(_OF_TRAINING_STEP))
+            self.inexact.add(name := _name_of(key))
             if not (result.meta.is_mean_reduction or _are_counts(calls, result.meta)):
                 self._controller.training.note_estimates(f"{name!r} may be a sum, a mean or an extreme of its batch")
         value, batch_size = _combine(calls, result.meta, is_loss=is_loss)
@@ -156,6 +164,11 @@ class StepLogs:
             self._results.update_metrics(key, result.value.new_tensor(value), batch_size)
         elif result._forward_cache is not None:
             result._forward_cache = result._forward_cache.new_tensor(value)
+
+
+def _name_of(key: str) -> str:
+    """Return the name under which the script has logged a result. Its key begins with that of the hook."""
+    return key.partition(".")[2]
 
 
 def _to_float(one: _Logged) -> _Logged:
@@ -185,6 +198,8 @@ def _combine(calls: list[tuple[_Part, _Logged]], meta: Any, *, is_loss: bool) ->
     batch_size = sizes[0] if is_constant else sum(sizes)
     if _are_counts(calls, meta) and not is_loss:
         return sum(values), batch_size
+    if (meta.is_max_reduction or meta.is_min_reduction) and not is_loss:
+        return (max if meta.is_max_reduction else min)(values), batch_size
     weights: Sequence[float] = [part.fraction for part, _ in calls] if is_constant else sizes
     if is_loss and any(part.tokens for part, _ in calls) and all(part.tokens is not None for part, _ in calls):
         weights = [part.tokens or 0.0 for part, _ in calls]

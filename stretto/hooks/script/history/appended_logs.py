@@ -124,9 +124,9 @@ class AppendedLogs:
         return [log for log in logs if any(piece.written_at < self._started for piece in self._pieces.read(log))]
 
     def claim(self, log: Path) -> None:
-        """Note the first line of a log that the script has written anew, so that a restart knows it for the run's."""
+        """Note the first line of a file that the script has written anew, so that a restart knows it for the run's."""
         with suppress(OSError), open_unnoticed(log) as file:
-            if self._is_needed and (line := file.readline()):
+            if self._is_needed and (line := file.readline(io.DEFAULT_BUFFER_SIZE)):
                 moment = 1, self._step, time.time()  # (no sync point is earlier, so it is never cut)
                 self._pieces.add(log, Piece(0, len(line), 1, *moment, crc32(line), *self._find_writer()))
 
