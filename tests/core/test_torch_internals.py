@@ -13,9 +13,11 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils.data import RandomSampler
 
 from stretto.core import torch_internals as internals
+from stretto.hooks.shared.torch_internals import is_alive
 
 
 @pytest.fixture
@@ -65,6 +67,16 @@ def test_views_have_the_same_storage_and_are_counted() -> None:
     assert internals.count_uses([storage]) == before + 1
     assert internals.storage_id(view.untyped_storage()) == internals.storage_id(storage)
     assert internals.storage_id(other.untyped_storage()) != internals.storage_id(storage)
+
+
+def test_a_shared_storage_is_alive_only_as_long_as_its_memory() -> None:
+    """It stays in the cache of ``torch.multiprocessing``, as a batch of a loader's worker does."""
+    x = torch.ones(3).share_memory_()
+    cached, found = StorageWeakRef(x.untyped_storage()), weakref.ref(x.untyped_storage())
+    assert is_alive(found())
+    del x
+    assert cached.expired()
+    assert found() is None or not is_alive(found())
 
 
 def test_writes_are_counted_unless_they_are_hidden() -> None:

@@ -18,7 +18,14 @@ import torch
 from torch import Tensor
 
 from ..calls.trees import list_tensors
-from ..shared.torch_internals import count_writes, list_written, name_operation, without_functions, without_modes
+from ..shared.torch_internals import (
+    count_writes,
+    is_alive,
+    list_written,
+    name_operation,
+    without_functions,
+    without_modes,
+)
 
 _MAX_COPIED_BYTES: Final = 1 << 22
 """The loop may write into a larger tensor of its own, but that would take long to copy in each step."""
@@ -125,6 +132,10 @@ class Tape:
 
     def find(self, x: Tensor) -> Value | None:
         return self.values.get(x.untyped_storage()) if is_dense(x) else None
+
+    def list_living(self) -> list[tuple[torch.UntypedStorage, Value]]:
+        """Return the storages that the script still has, and their values."""
+        return [(storage, value) for storage, value in self.values.items() if is_alive(storage)]
 
     def follows_any(self, tree: Any) -> bool:
         with without_functions():

@@ -29,6 +29,7 @@ from ..shared.torch_internals import (
     TorchDispatchMode,
     find_base,
     innermost_dispatch_mode,
+    is_alive,
     is_transforming,
     name_operation,
     without_dispatch_modes,
@@ -268,7 +269,7 @@ class WholeValues:
     # The script's tensors
 
     def _write_numbers(self) -> None:
-        for storage, value in list(self.tape.values.items()):
+        for storage, value in self.tape.list_living():
             if value.whole is not None and not value.has_rows:
                 storage.copy_(value.whole)
                 del self.tape.values[storage]
@@ -280,10 +281,11 @@ class WholeValues:
         """
         tape = self.tape
         is_whole = self._own is None
-        kept = [(storage, value) for storage, value in tape.values.items() if is_whole or value.batch < tape.batch]
+        kept = [(storage, value) for storage, value in tape.list_living() if is_whole or value.batch < tape.batch]
         self._kept_rows.append(WeakSet(storage for storage, _ in kept))
         self._gives_rows &= all(value.whole is not None for _, value in kept)
-        if tape.has_joined_batches or (len(self._kept_rows) == self._kept_rows.maxlen and all(self._kept_rows)):
+        kept_batches = sum(any(map(is_alive, storages)) for storages in self._kept_rows)
+        if tape.has_joined_batches or kept_batches == self._kept_rows.maxlen:
             self.on_collecting()
             if not self._gives_rows:
                 self._on_estimates(_ROWS)

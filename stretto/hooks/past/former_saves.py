@@ -15,7 +15,7 @@ from torch import Tensor, UntypedStorage
 
 from ..calls.trees import list_tensors
 from ..script.history.loop_tensors import COPIED_AT
-from ..shared.torch_internals import without_subclasses
+from ..shared.torch_internals import is_alive, without_subclasses
 from .kept import find_storage
 from .stand_ins import settle
 
@@ -61,6 +61,8 @@ class FormerNames:
         found = {}
         counts = Counter[str]()
         for storage, key in self._copies.items():
+            if not is_alive(storage):
+                continue
             counts[key] += 1
             found[f"{key} {counts[key]}"] = torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)
         return found

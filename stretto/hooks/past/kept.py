@@ -21,7 +21,7 @@ from torch import Tensor, UntypedStorage, nn
 from torch.utils.weak import WeakIdRef
 
 from ..calls.call import ignores_values
-from ..shared.torch_internals import has_storage, local_tensor
+from ..shared.torch_internals import has_storage, is_alive, local_tensor
 
 # The bits of an origin: the kinds of tensors from which one was computed.
 WEIGHTS: Final = 1
@@ -94,7 +94,7 @@ class Entry:
         """Return the tensor, or the bytes of the storage; None if that has died."""
         if self.storage is None:
             return self.tensor()
-        if (storage := self.storage()) is None:
+        if (storage := self.storage()) is None or not is_alive(storage):
             return None
         return torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)
 

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch._compile import _disable_dynamo
 from torch._guards import CompileContext
+from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils import _python_dispatch, _pytree
 from torch.utils._python_dispatch import TorchDispatchMode as TorchDispatchMode
 
@@ -367,6 +368,16 @@ def list_written(operation: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any
 def find_base(x: Tensor) -> Tensor:
     """Return the tensor of which this is a view, or else itself."""
     return x if x._base is None else x._base
+
+
+def is_alive(storage: torch.UntypedStorage) -> bool:
+    """Return whether a storage that was reached through a weak reference still has its memory. If so, it keeps it.
+
+    In older releases, the Python object outlives memory that was shared with another process, as a batch of a loader's
+    worker is. Using it then crashes the process.
+    """
+    weak = StorageWeakRef(storage)
+    return torch.UntypedStorage._new_with_weak_ptr(weak.cdata) is not None
 
 
 def count_users(storage: torch.UntypedStorage) -> int:
