@@ -1,6 +1,7 @@
 """``mixed.py FOLDER MACHINE`` trains in a Python without Stretto. ``mixed.py FOLDER`` then compares two machines."""
 
 import sys
+from collections import Counter
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -21,6 +22,8 @@ def train(result: Path) -> None:
     model = nn.Sequential(frozen, nn.Linear(64, 64), nn.Tanh(), nn.Dropout(0.05), nn.Linear(64, 4))
     optimizer, scaler = torch.optim.AdamW(model[1:].parameters(), 3e-3), torch.amp.GradScaler("cpu")
     seen: list[list[int]] = []
+    rows = Counter[int]()
+    frozen.register_forward_pre_hook(lambda module, args: rows.update({len(seen): len(args[0]) * module.training}))
     for _ in range(EPOCHS):
         seen.append([])
         for x, y, numbers in loader:
@@ -32,7 +35,8 @@ def train(result: Path) -> None:
     x, y, _ = held_out[:]
     error = ((model.eval()(x) - y).square().mean() / y.var()).item()
     versions = f"Python {sys.version.split()[0]}, PyTorch {torch.__version__}"
-    torch.save({"weights": model[1:].state_dict(), "seen": seen, "error": error, "versions": versions}, result)
+    weights = model[1:].state_dict()
+    torch.save({"weights": weights, "seen": seen, "rows": rows[EPOCHS], "error": error, "versions": versions}, result)
 
 
 def compare(folder: Path) -> None:
@@ -40,9 +44,10 @@ def compare(folder: Path) -> None:
     assert old["versions"] != new["versions"]
     torch.testing.assert_close(old["weights"], new["weights"], rtol=0, atol=0)
     for one, other in zip(old["seen"], new["seen"], strict=True):
-        assert len({*one, *other}) == SAMPLES, "an epoch must have each sample"
+        assert one == other, "both machines must read the whole batches"
+        assert len({*one}) == len(one) == SAMPLES, "an epoch must have each sample once"
     # Both machines get the first batch of an epoch whole, and a few others, on which they test the loss.
-    assert len({*old["seen"][-1]} & {*new["seen"][-1]}) < SAMPLES / 2, "the machines must divide the last epoch"
+    assert old["rows"] + new["rows"] < 1.5 * SAMPLES, "the machines must divide the last epoch"
     for result in (old, new):
         print(f"      {result['versions']}: {result['error']:.0%} of the variance is left")
         assert result["error"] < 0.3
