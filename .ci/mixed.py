@@ -22,8 +22,13 @@ def train(result: Path) -> None:
     model = nn.Sequential(frozen, nn.Linear(64, 64), nn.Tanh(), nn.Dropout(0.05), nn.Linear(64, 4))
     optimizer, scaler = torch.optim.AdamW(model[1:].parameters(), 3e-3), torch.amp.GradScaler("cpu")
     seen: list[list[int]] = []
-    rows = Counter[int]()
-    frozen.register_forward_pre_hook(lambda module, args: rows.update({len(seen): len(args[0]) * module.training}))
+    rows_by_epoch = Counter[int]()
+
+    def count_rows(module: nn.Module, args: tuple[torch.Tensor]) -> None:
+        if module.training:
+            rows_by_epoch[len(seen)] += len(args[0])
+
+    frozen.register_forward_pre_hook(count_rows)
     for _ in range(EPOCHS):
         seen.append([])
         for x, y, numbers in loader:
@@ -36,7 +41,8 @@ def train(result: Path) -> None:
     error = ((model.eval()(x) - y).square().mean() / y.var()).item()
     versions = f"Python {sys.version.split()[0]}, PyTorch {torch.__version__}"
     weights = model[1:].state_dict()
-    torch.save({"weights": weights, "seen": seen, "rows": rows[EPOCHS], "error": error, "versions": versions}, result)
+    rows = rows_by_epoch[EPOCHS]
+    torch.save({"weights": weights, "seen": seen, "rows": rows, "error": error, "versions": versions}, result)
 
 
 def compare(folder: Path) -> None:
@@ -47,7 +53,7 @@ def compare(folder: Path) -> None:
         assert one == other, "both machines must read the whole batches"
         assert len({*one}) == len(one) == SAMPLES, "an epoch must have each sample once"
     # Both machines get the first batch of an epoch whole, and a few others, on which they test the loss.
-    assert old["rows"] + new["rows"] < 1.5 * SAMPLES, "the machines must divide the last epoch"
+    assert SAMPLES <= old["rows"] + new["rows"] < 1.5 * SAMPLES, "the machines must divide the last epoch"
     for result in (old, new):
         print(f"      {result['versions']}: {result['error']:.0%} of the variance is left")
         assert result["error"] < 0.3

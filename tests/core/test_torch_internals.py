@@ -70,7 +70,7 @@ def test_views_have_the_same_storage_and_are_counted() -> None:
 
 
 def test_a_shared_storage_is_alive_only_as_long_as_its_memory() -> None:
-    """It stays in the cache of ``torch.multiprocessing``, as a batch of a loader's worker does."""
+    """Only in older releases, such as 2.4, does the weak reference outlive the memory. ``.ci/mixed.py`` covers 2.4."""
     x = torch.ones(3).share_memory_()
     cached, found = StorageWeakRef(x.untyped_storage()), weakref.ref(x.untyped_storage())
     assert is_alive(found())

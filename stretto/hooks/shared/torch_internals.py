@@ -371,10 +371,10 @@ def find_base(x: Tensor) -> Tensor:
 
 
 def is_alive(storage: torch.UntypedStorage) -> bool:
-    """Return whether a storage that was reached through a weak reference still has its memory. If so, it keeps it.
+    """Return whether a storage that came from a weak reference is safe to use.
 
-    In older releases, the Python object outlives memory that was shared with another process, as a batch of a loader's
-    worker is. Using it then crashes the process.
+    In PyTorch 2.4, the Python object of a shared storage, such as a batch from a ``DataLoader`` worker, outlives its
+    memory. Using it then crashes the process.
     """
     weak = StorageWeakRef(storage)
     return torch.UntypedStorage._new_with_weak_ptr(weak.cdata) is not None
