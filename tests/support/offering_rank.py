@@ -41,8 +41,9 @@ class OfferingRank:
         now: the time on its clock.
     """
 
-    def __init__(self, weights, bits=32):
+    def __init__(self, weights, bits=32, *, reduces_at_once=False):
         self.weights = weights
+        self.reduces_at_once = reduces_at_once
         self.offers = []
         self.written = []
         self.buckets = 0
@@ -80,8 +81,14 @@ class OfferingRank:
     def _square_weights(self):
         return sum(p.square().sum() for p in self.weights) / 2
 
-    def step(self, *, seconds=0.0, passes=1, compute_loss=None, after_backward=lambda: None, edit=lambda: None):
-        """Each pass adds the weights to their gradients, and ``edit`` follows it. Return the last offer."""
+    def register_hook(self, x, hook):
+        return self._exchange.register_hook(torch.Tensor.register_hook, x, hook)
+
+    def step(self, *, seconds=0.0, passes=1, compute_loss=None, after_backward=lambda: None, edit=None):
+        """Each pass adds the weights to their gradients, and ``edit`` follows it. Return the last offer.
+
+        The all-reduce is inside ``backward()`` if the rank ``reduces_at_once`` and there is no edit.
+        """
 
         def write(summand, bucket, out, write=GradientSummand.write):
             write(summand, bucket, out)
@@ -101,6 +108,7 @@ class OfferingRank:
                 after_backward()
                 self.now += seconds
                 self._exchange.end_backward()
-                edit()
-                self._exchange.complete()
+                if edit is not None:
+                    edit()
+                self._exchange.complete(follows_pass=self.reduces_at_once and edit is None)
         return self.offers[-1]

@@ -1,7 +1,7 @@
 """Sends finished buckets of gradients while the backward pass computes the others.
 
 The buckets follow the order of an earlier pass, as in DDP. That is a guess: the last bucket checks that the gradients
-are still those that were sent.
+are still those that were sent: bit for bit if any code of the script has run since, and else by their norms.
 
 A CPU encodes a bucket in the hook, while it is in the cache. A GPU runs far behind the script that queues its kernels.
 So an event marks where the queue has finished a bucket, and a thread encodes it after that event, in a side stream.
