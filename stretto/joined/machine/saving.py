@@ -1,8 +1,9 @@
 """Saves the run behind the rounds.
 
 The interval is 1% of the time so far, and at least a second. It is longer if saving would take over 2% of the time, but
-over ten minutes, or over the time so far, only if saving would take over 10%. A machine also saves when it is stopped
-or blocked, when a training ends, and when a backup asks for it.
+over ten minutes only if saving would take over 10%. The same holds for an interval over the time so far, unless several
+machines have the state in their scripts. A machine also saves when it is stopped or blocked, when a training ends, and
+when a backup asks for it.
 An unfinished round is trained again.
 """
 
@@ -44,16 +45,19 @@ class _Changed(Exception):
     """A round has gone on while its weights were saved."""
 
 
-def pause_after_save(seconds: float, time_so_far: float) -> float:
+def pause_after_save(seconds: float, time_so_far: float, is_replicated: bool) -> float:
     """Return the seconds until the next regular save, after one that took ``seconds``.
 
-    >>> [pause_after_save(seconds, 900) for seconds in (0.01, 2, 30, 100)]
+    >>> [pause_after_save(seconds, 900, False) for seconds in (0.01, 2, 30, 100)]
     [9.0, 100.0, 600.0, 1000.0]
-    >>> [pause_after_save(1, time_so_far) for time_so_far in (0, 20, 80)]
+    >>> [pause_after_save(1, time_so_far, False) for time_so_far in (0, 20, 80)]
     [10.0, 20, 50.0]
+    >>> pause_after_save(1, 0, True)
+    50.0
     """
     usual = max(_AT_RISK * time_so_far, seconds / _BUSY)
-    return max(_MIN_SECONDS, min(usual, _MAX_SECONDS, time_so_far), seconds / _MAX_BUSY)
+    longest = _MAX_SECONDS if is_replicated else min(_MAX_SECONDS, time_so_far)
+    return max(_MIN_SECONDS, min(usual, longest), seconds / _MAX_BUSY)
 
 
 class Saver:
@@ -64,6 +68,7 @@ class Saver:
         estimate_copy: returns the seconds that the rounds need to fetch the weights for a save.
 
     Attributes:
+        is_replicated: whether several machines share the steps, so that a lost one needs no save.
         former: a file that is removed once this one is written.
         seconds: what the last save has taken, with the copy of the weights.
         after_write: is called after each attempt, with the run if that is saved.
@@ -77,6 +82,7 @@ class Saver:
         self._request = path.with_name(SAVE_REQUEST)
         self._snapshot = snapshot
         self._estimate_copy = estimate_copy
+        self.is_replicated = False
         self.former: Path | None = None
         self.after_write: Callable[[SavedRun | None], None] = lambda _: None
         self.on_overdue: Callable[[], None] = lambda: None
@@ -189,7 +195,7 @@ class Saver:
             now = time.monotonic()
             self.seconds = seconds = now - begun + self._estimate_copy()
             self._first_save_at = min(self._first_save_at, now)
-            self._due_at = now + pause_after_save(seconds, now - self._first_save_at)
+            self._due_at = now + pause_after_save(seconds, now - self._first_save_at, self.is_replicated)
             self._allowed_at = now + seconds / _MAX_BUSY
             with suppress(OSError):
                 self._request.unlink()
