@@ -20,6 +20,7 @@ import re
 import struct
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
@@ -35,6 +36,7 @@ from stretto.errors import DataError, UsageError
 MAX_DEPTH: Final = 64
 """The maximum nesting of containers. It also stops containers that contain themselves."""
 
+_BLAKE2B: Final = partial(hashlib.blake2b, digest_size=32)
 _MAX_EXACT_INT: Final = 2**53
 _NUMBER_KINDS: Final = "biufcmM"
 """numpy's kinds of numbers: bool, int, uint, float, complex, timedelta, datetime."""
@@ -152,9 +154,9 @@ def refers_to_tensors(encoded: Any) -> bool:
     return b'{"tensor":' in text or b'{"array":' in text
 
 
-def checksum(metadata: bytes, tensors: Iterable[Tensor]) -> str:
+def checksum(metadata: bytes, tensors: Iterable[Tensor], new_hash: Callable[[bytes], Any] = _BLAKE2B) -> str:
     """Return a hash of a whole state: names, dtypes, shapes, values and the tensors' bytes."""
-    result = hashlib.blake2b(len(metadata).to_bytes(8), digest_size=32)
+    result = new_hash(len(metadata).to_bytes(8))
     result.update(metadata)
     for x in tensors:
         result.update(as_bytes(x))

@@ -1,6 +1,7 @@
 """The state that machines keep on their disks. Imitated machines get the folders of a run here."""
 
 import errno
+import hashlib
 import shutil
 import threading
 from pathlib import Path
@@ -19,7 +20,7 @@ from stretto.errors import DataError, UsageError
 from stretto.hooks.messages.rounds import Buffer
 from stretto.joined.machine import saving
 from stretto.joined.protocol.layout import Slot
-from stretto.joined.saved.run import SavedRun, read_run
+from stretto.joined.saved.run import SavedRun, read_run, write_run
 from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
@@ -162,6 +163,20 @@ def test_a_changed_byte_and_a_later_format_are_refused(files):
     with pytest.raises(DataError, match="checksum"):
         read_run(files[0])
     with pytest.raises(UsageError, match="a later release"):
+        read_run(files[1])
+
+
+def test_a_run_is_written_in_format_2_with_the_checksum_that_the_manual_describes(files):
+    saved = read_run(FORMAT_1)
+    write_run(files[0], saved)
+    tensors, metadata = read_tensors(files[0])
+    header = metadata["header"].encode()
+    data = b"".join(tensors[str(index)].numpy().tobytes() for index in range(len(tensors)))
+    assert metadata["joined_run"] == "2"
+    assert metadata["checksum"] == hashlib.sha256(len(header).to_bytes(8) + header + data).hexdigest()
+    assert read_run(files[0]).header == saved.header
+    files[1].write_bytes((written := files[0].read_bytes())[:-1] + bytes([written[-1] ^ 1]))
+    with pytest.raises(DataError, match="checksum"):
         read_run(files[1])
 
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 import threading
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -24,8 +26,13 @@ from stretto.hooks.script.model.buffers import to_tensor
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.saved.header import Header, decode_header, encode_header
 
-FORMAT: Final = 1
+FORMAT: Final = 2
 """Fields with defaults may be added within a format."""
+_CHECKSUMS: Final[dict[int, Callable[[bytes, Sequence[Tensor]], str]]] = {
+    1: checksum,
+    2: partial(checksum, new_hash=hashlib.sha256),
+}
+"""By format. Most processors compute SHA-256 several times as fast as Python computes BLAKE2b."""
 _SHARD: Final = re.compile(r"S\((\d+)\):(\d+)/\d+")
 
 
@@ -111,9 +118,10 @@ def write_run(path: Path, saved: SavedRun, on_read: Callable[[Path], None] = lam
         OSError: it cannot be written.
     """
     header = encode_header(saved.header)
-    metadata = {"joined_run": str(FORMAT), "header": header.decode(), "checksum": checksum(b"", ())}
+    compute = _CHECKSUMS[FORMAT]
+    metadata = {"joined_run": str(FORMAT), "header": header.decode(), "checksum": compute(b"", ())}
     found: dict[str, str] = {}
-    hashing = threading.Thread(target=lambda: found.update(checksum=checksum(header, saved.tensors)), daemon=True)
+    hashing = threading.Thread(target=lambda: found.update(checksum=compute(header, saved.tensors)), daemon=True)
     hashing.start()
 
     def wait_for_checksum() -> dict[str, str]:
@@ -136,11 +144,11 @@ def read_run(path: Path) -> SavedRun:
     """
     named, metadata = read_tensors(path)
     try:
-        if int(metadata["joined_run"]) > FORMAT:
+        if (number := int(metadata["joined_run"])) > FORMAT:
             raise UsageError(f"a later release of Stretto has saved {path}; install that one")
         header = metadata["header"].encode()
         tensors = [named[str(index)] for index in range(len(named))]
-        if checksum(header, tensors) != metadata["checksum"]:
+        if _CHECKSUMS[number](header, tensors) != metadata["checksum"]:
             raise DataError(f"{path} is damaged: its checksum is wrong")
         return SavedRun(decode_header(header), tensors)
     except UsageError, DataError:
