@@ -160,7 +160,7 @@ def checksum(metadata: bytes, tensors: Iterable[Tensor], new_hash: Callable[[byt
     result.update(metadata)
     for x in tensors:
         result.update(as_bytes(x))
-    return result.hexdigest()
+    return str(result.hexdigest())
 
 
 def check_tensors_match(found: bytes, wanted: bytes, under: str = "model") -> None:
