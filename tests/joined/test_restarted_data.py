@@ -89,7 +89,8 @@ def test_no_sample_of_a_lost_share_is_missed_in_two_epochs_in_a_row(join, monkey
     monkeypatch.setattr("test_joined_runs.SCRIPTS", __file__)
     ended = join("train_without_machine_2", "--strategy=local_sgd(4)", "--restarts=0", machines=3)
     missed = ended.saved(0)["missed"]
-    assert ended.code == 0 and f"0 repeated and {missed.sum()} missed\n" in ended.said
+    assert ended.code == 5 and f"0 repeated and {missed.sum()} missed\n" in ended.said
+    assert f"without the shard of machine 2, and {missed.float().mean():.0%} of the data stayed" in ended.said
     assert missed[-1].sum() == SAMPLES // 3 and not (missed[1:] & missed[:-1]).any()
 
 

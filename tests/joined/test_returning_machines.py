@@ -111,6 +111,37 @@ def test_the_second_machine_trains_on_when_the_first_is_back_without_its_votes(m
     assert float((second.disk / "weight").read_text()) == pytest.approx(train_alone(tmp_path / "alone"), abs=1e-6)
 
 
+@pytest.mark.sampled(1, among="DataLoader")
+@pytest.mark.parametrize("batches", ["DataLoader(range(320), 8)", "range(20)"])
+def test_a_shard_that_no_machine_trains_ends_the_run_with_an_error_and_with_its_model(machines, batches):
+    script = f"""
+import os, sys, torch
+from torch.utils.data import DataLoader
+torch.manual_seed(0)
+model = torch.nn.Linear(8, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+batches = {batches}
+for step, _ in enumerate(_ for epoch in range(4) for _ in batches):
+    model(torch.randn(8, 8)).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    if step == 24 and os.getcwd().endswith("second"):
+        sys.exit(1)
+os.makedirs("out", exist_ok=True)
+torch.save(model.state_dict(), "out/model.pt")
+"""
+    command = "--restarts=0", "--output=out", "--", sys.executable, "-c", script
+    first, second = machines
+    port = free_port()
+    job = first.start(
+        "join", "--machines=2", "--divide=epochs", f"--port={port}", f"--address=127.0.0.1:{port}", *command
+    )
+    second.start("join", first.read_invitation(), *command)
+    code = job.wait(PATIENCE)
+    print(said := first.output.read_text())
+    assert code == 5 and "has ended without the shard of machine 1" in said and (first.disk / "out/model.pt").exists()
+
+
 @pytest.mark.proof
 def test_a_spare_succeeds_since_the_first_machine_has_the_result(machines, tmp_path):
     (tmp_path / "has-failed").touch()

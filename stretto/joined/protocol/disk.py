@@ -135,6 +135,9 @@ class Disk:
         """Return the sentence that says where the result is; empty if a later line does."""
         return ""
 
+    def note_untrained_shard(self) -> None:
+        """Let the launcher exit with an error, once it has the result."""
+
     def deliver(self, holders: Sequence[Status], machine: int | None, state: RunState) -> bool:
         """Bring the files of the final model to the user. All machines call it, each with its own shard.
 

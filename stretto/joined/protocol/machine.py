@@ -43,6 +43,7 @@ from stretto.joined.protocol.reporting.notices import Notices
 from stretto.joined.protocol.reporting.outcome import (
     describe_incomplete_step,
     describe_tally,
+    describe_untrained_shards,
     is_complete,
     warn_of_harm,
 )
@@ -682,7 +683,9 @@ class Machine:
             advice = ". Once the cause is removed, --resume continues from the last save" * self._disk.can_resume
             return [Detail(account), *remarks[:-1], f"{remarks[-1]}{advice}"], ""
         included = events.update(state, data=(final.state_of_script or state).data)
-        harm = warn_of_harm(tally, state, config)
+        if error := describe_untrained_shards(tally, statuses, final, state, config):
+            self._disk.note_untrained_shard()
+        harm = error or warn_of_harm(tally, state, config)
         speedup = self._progress.finish(statuses, included, config, texts, harm)
         has_all_data = is_complete(tally, state)
         is_news = self._notices.is_news(find_deviation(state))

@@ -426,6 +426,7 @@ class HostStatus(Struct, frozen=True, kw_only=True):
         has_result: whether its command has led the run, and has saved the final model.
         files: if it can supply that model, a digest of the names, sizes and times in its folder of ``--output``.
         is_delivered: whether it knows that the first of the invited machines has got the result.
+        lacks_shard: whether it knows that a run of divided epochs has left a shard untrained.
     """
 
     beat: tuple[int, int] = (0, 0)
@@ -443,6 +444,7 @@ class HostStatus(Struct, frozen=True, kw_only=True):
     has_result: bool = False
     files: str = ""
     is_delivered: bool = False
+    lacks_shard: bool = False
 
 
 class Message(Struct, frozen=True, tag=True):

@@ -249,7 +249,14 @@ def test_a_run_finishes_well_only_if_the_script_with_rank_0_has_ended(
 
 @pytest.mark.parametrize("invitation", ["", "i"])
 @pytest.mark.parametrize(
-    ("has", "expected"), [({"has_result": True}, (0, 2)), ({"files": "a copy"}, (0, 2)), ({}, (5, None))], ids=str
+    ("has", "expected"),
+    [
+        ({"has_result": True}, (0, 2)),
+        ({"files": "a copy"}, (0, 2)),
+        ({"has_result": True, "lacks_shard": True}, (5, 2)),
+        ({}, (5, None)),
+    ],
+    ids=str,
 )
 def test_a_joined_run_has_finished_only_if_a_host_has_the_result(invitation, has, expected, clock: Clock) -> None:
     run = replace(planned(1, 1, 1), invitation=invitation)

@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from stretto.errors import DataError
 from stretto.hooks.shared.reasons import Cause
 from stretto.joined.protocol.agreement import has_too_many_machines
+from stretto.joined.protocol.attendance import reach
 from stretto.joined.protocol.divisions import EpochTally, StepTally, division_of
 from stretto.joined.protocol.reporting.reasons import explain
 from stretto.joined.protocol.reporting.sync_modes import describe_model, find_deviation
 from stretto.joined.protocol.run_state import RunConfig, RunState
-from stretto.joined.protocol.status import Status
+from stretto.joined.protocol.status import RUNNING, Status
 
 _HARMFUL: Final = 0.03
 """A larger fraction of untrained data gets a warning."""
@@ -70,6 +72,29 @@ def _describe_steps(tally: StepTally, state: RunState) -> str:
     if state.sharing.had_other_data:
         return f"{line}. Their scripts were not always at the same place in the data, so some samples replaced others"
     return line if tally.missed else f"{line}, and have missed no sample"
+
+
+def describe_untrained_shards(
+    tally: EpochTally | StepTally, statuses: Sequence[Status], final: Status, state: RunState, config: RunConfig
+) -> str:
+    """Return the error of a run that has ended without the machine of some shard; empty if little data is missing."""
+    present = {status.machine for status in statuses if status.state in (*RUNNING, "finished")}
+    vacant = [machine for machine in range(config.machines) if machine not in present]
+    if not (vacant and isinstance(tally, EpochTally)):
+        return ""
+    fraction = tally.missed_fraction
+    if tally.reading is None:  # No samples were counted.
+        replicas = map((final.state_of_script or state).of, vacant)
+        trained = (one.reached / max(1.0, reach(final, state) * one.pace) for one in replicas)
+        fraction = sum(max(0.0, 1 - part) for part in trained) / config.machines
+    if fraction <= _HARMFUL:
+        return ""
+    whose = f"shards of machines {', '.join(map(str, vacant))}" if vacant[1:] else f"shard of machine {vacant[0]}"
+    return (
+        f"the run has ended without the {whose}, and {fraction:.0%} of the data stayed untrained. The model is kept, "
+        f"but the exit code is {DataError.exit_code}. Train again, and replace a lost machine, or use --divide steps, "
+        "with which the others take over its work"
+    )
 
 
 def warn_of_harm(tally: EpochTally | StepTally, state: RunState, config: RunConfig) -> str | None:
