@@ -81,6 +81,16 @@ def test_a_write_by_compiled_code_inside_the_pass_counts_without_a_checksum(plai
     assert p.grad.equal(wanted)
 
 
+@pytest.mark.parametrize("is_in_place", [True, False])
+def test_a_change_inside_the_pass_counts_although_it_keeps_the_norm(plain_rank, is_in_place):
+    p = plain_rank.weights[-1]
+
+    def flip():
+        p.grad = p.grad.neg_() if is_in_place else -p.grad
+
+    assert not plain_rank.step(after_backward=flip).is_sent and p.grad.equal(-p)
+
+
 @pytest.mark.parametrize("place", ["loop", "earlier hook", "new hook"])
 def test_a_script_that_begins_to_flip_signs_after_an_early_send_gets_those_gradients(plain_rank, place):
     first, *_, last = plain_rank.weights

@@ -33,8 +33,7 @@ class GradientSummand:
         has_samples: if not, it claims no gradient for any parameter.
         is_early: while set, the gradients of the written buckets may still change.
         has_changed: whether one has. The last bucket finds that out.
-        compares_bits: whether that takes checksums. Otherwise only norms are compared, which is much quicker, and
-            enough for what autograd itself does: it may add to a gradient again.
+        compares_bits: whether that takes checksums. Otherwise only norms are compared, which is much quicker.
     """
 
     def __init__(self, trained: TrainedParameters, order: tuple[int, ...], precision: Precision) -> None:
