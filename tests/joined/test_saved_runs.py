@@ -230,6 +230,18 @@ def test_a_machine_that_is_blocked_inside_a_round_saves_unless_the_round_goes_on
     assert [read_run(path).header for path in files[0].parent.iterdir()] == [saved.header] * (not goes_on)
 
 
+def test_the_last_machine_of_shared_steps_does_not_keep_their_long_pause_between_saves(files):
+    saved = read_run(FORMAT_1)
+    saver = saving.Saver(files[0], lambda _: saved, estimate_copy=lambda: 6.0)
+    saver.set_replicated(True)
+    saver.advance(lambda: saved.header.state)
+    saver.close(saves=True)
+    saved_at = saver._first_save_at
+    assert saver._due_at - saved_at == pytest.approx(min(600, 50 * saver.seconds))
+    saver.set_replicated(False)
+    assert saver._due_at - saved_at == pytest.approx(10 * saver.seconds)
+
+
 def test_the_statistics_of_batch_norm_are_exported_and_continued(divide_epochs, files):
     assert divide_epochs("epoch", "--restarts=0", fails_at=40).code == 1
     files[1].unlink()

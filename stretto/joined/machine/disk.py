@@ -107,7 +107,6 @@ class ThisDisk(Disk):
         self._leads = False
         self._is_training = False
         self._can_ask_for_round = False
-        self._is_replicated = False
         self._has_full_copy = False
         """Whether the last copy is from before an evaluation or a checkpoint of the script."""
         self._is_save_urgent = False
@@ -208,7 +207,7 @@ class ThisDisk(Disk):
     def _next_copy_at(self) -> float:
         """When the run can afford another round that copies the weights."""
         seconds = min(self._copy_seconds, default=0.0)
-        return self._copied_at + pause_after_save(seconds, self._copied_at - self._begun, self._is_replicated)
+        return self._copied_at + pause_after_save(seconds, self._copied_at - self._begun, False)
 
     def _say(self, text: Detail | str) -> None:
         if self._host.speaks_for_all or self._group.labels[0] == self._group.label:
@@ -253,9 +252,8 @@ class ThisDisk(Disk):
         self._is_training = state.round > 0 and not state.of(self._machine).is_behind
         is_shared = state.round > 0 and state.use.exchanges and sync_mode_of(self._model.config, state).is_synchronous
         self._can_ask_for_round = self._trainer == self._machine or is_shared
-        self._is_replicated = is_shared and len(self._group.labels) > 1
         if self._saver is not None:
-            self._saver.is_replicated = self._is_replicated
+            self._saver.set_replicated(is_shared and len(self._group.labels) > 1)
         if self._backup is not None and state.round:
             self._backup.follow(state.leader, self._machine)
         if self._is_save_urgent:

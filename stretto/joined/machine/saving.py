@@ -68,7 +68,6 @@ class Saver:
         estimate_copy: returns the seconds that the rounds need to fetch the weights for a save.
 
     Attributes:
-        is_replicated: whether several machines share the steps, so that a lost one needs no save.
         former: a file that is removed once this one is written.
         seconds: what the last save has taken, with the copy of the weights.
         after_write: is called after each attempt, with the run if that is saved.
@@ -82,7 +81,7 @@ class Saver:
         self._request = path.with_name(SAVE_REQUEST)
         self._snapshot = snapshot
         self._estimate_copy = estimate_copy
-        self.is_replicated = False
+        self._is_replicated = False
         self.former: Path | None = None
         self.after_write: Callable[[SavedRun | None], None] = lambda _: None
         self.on_overdue: Callable[[], None] = lambda: None
@@ -120,6 +119,12 @@ class Saver:
         with self._weights:
             self._state = change(self._state)
             self._blocked_at = time.monotonic()
+
+    def set_replicated(self, is_replicated: bool) -> None:
+        """Say whether several machines share the steps. The last one that is left saves as soon as it can afford."""
+        if self._is_replicated and not is_replicated:
+            self._due_at = min(self._due_at, self._allowed_at)
+        self._is_replicated = is_replicated
 
     @property
     def is_due(self) -> bool:
@@ -195,7 +200,7 @@ class Saver:
             now = time.monotonic()
             self.seconds = seconds = now - begun + self._estimate_copy()
             self._first_save_at = min(self._first_save_at, now)
-            self._due_at = now + pause_after_save(seconds, now - self._first_save_at, self.is_replicated)
+            self._due_at = now + pause_after_save(seconds, now - self._first_save_at, self._is_replicated)
             self._allowed_at = now + seconds / _MAX_BUSY
             with suppress(OSError):
                 self._request.unlink()
