@@ -149,7 +149,7 @@ class _Repeat(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> Any:
         rows, fill = ctx.place
-        return rows.cut(gradient, fill) / fill.fraction, None, None
+        return rows.cut(gradient, fill).div_(fill.fraction), None, None
 
 
 class _Cut(torch.autograd.Function):
