@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
@@ -63,6 +63,12 @@ class FileGuard:
             yield
         finally:
             self._paused_threads -= thread
+
+    def rename_unnoticed(self, source: Path, target: Path) -> None:
+        """Rename a file for Stretto itself. A rename of the script may be undone, or be left to another copy."""
+        sharing = self.log.config.sharing
+        with self.paused(), nullcontext() if sharing is None else share_paths(sharing).paused():
+            source.rename(target)
 
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         if threading.get_ident() in self._paused_threads:

@@ -100,6 +100,10 @@ class SharedPaths:
         finally:
             self._busy_threads.discard(threading.get_ident())
 
+    def paused(self) -> AbstractContextManager[None]:
+        """Inside, this thread's changes are Stretto's own, and hold for all copies. The others wait meanwhile."""
+        return self._turn()
+
     def is_written_by_other(self, path: Path) -> bool:
         with self._turn():
             return any(copy != self._copy for copy in self._notes.read(path).writers)

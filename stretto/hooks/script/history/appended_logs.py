@@ -29,6 +29,7 @@ from zlib import crc32
 
 from ...files.appended import AppendedPieces, Piece, open_unnoticed
 from ...files.config import CACHES, TRACKERS, UndoConfig
+from ...files.guard import guard_for
 from ...files.logs import LogEnd, has_events, is_named_like_log, name_as_stale
 from ...intercept import points
 from ...intercept.patch import Function, replace_raw_write
@@ -51,7 +52,7 @@ class AppendedLogs:
     """
 
     def __init__(self, config: UndoConfig | None, machine: int, is_catching_up: Callable[[], bool]) -> None:
-        config = config or UndoConfig(folder="", root="", archive="")
+        self._config = config = config or UndoConfig(folder="", root="", archive="")
         self._is_needed = bool(config.appended)
         self._pieces = AppendedPieces(config.appended)
         self._output = Path(config.root) if not Path.cwd().is_relative_to(config.root) else None
@@ -231,7 +232,7 @@ class AppendedLogs:
             for first in self._pieces.read(log)[:1]:
                 if first.written_at < self._started and (of_all_copies or first.machine == self._machine):
                     with suppress(OSError):  # (another copy may be quicker)
-                        log.rename(name_as_stale(log))
+                        guard_for(self._config).rename_unnoticed(log, name_as_stale(log))
 
     def _is_later(self, piece: Piece) -> bool:
         return piece.position >= self._position and piece.written_at < self._started
