@@ -19,10 +19,6 @@ def small_buckets(monkeypatch):
     find_layout.cache_clear()
 
 
-def square(weights):
-    return sum(p.square().sum() for p in weights) / 2
-
-
 @pytest.fixture
 def rank():
     """It has a bucket for each weight."""
@@ -61,51 +57,6 @@ def test_any_write_through_data_after_an_early_send_counts(rank, edit, bits):
     edit(wanted := p.detach().clone())
     assert rank.written == [0, 1, 2, 3] * 2
     assert (p.grad - wanted).norm() <= (bits == 4) * 0.2 * wanted.norm()
-
-
-@pytest.fixture
-def plain_rank(rank, monkeypatch):
-    """It has all-reduced inside ``backward()``, and has sent early without any checksum."""
-    rank = OfferingRank(rank.weights, reduces_at_once=True)
-    with monkeypatch.context() as patch:
-        patch.delattr("stretto.hooks.shared.quantization._checksum")
-        assert [rank.step().is_sent for _ in range(4)] == [False, False, True, True]
-    return rank
-
-
-@pytest.mark.parametrize("edit", [lambda x: x.mul_(1.001), lambda x: x[-1].zero_()], ids=["a factor", "a row"])
-def test_a_write_by_compiled_code_inside_the_pass_counts_without_a_checksum(plain_rank, edit):
-    p = plain_rank.weights[-1]
-    assert not plain_rank.step(after_backward=lambda: edit(p.grad.data)).is_sent
-    edit(wanted := p.detach().clone())
-    assert p.grad.equal(wanted)
-
-
-@pytest.mark.parametrize("is_in_place", [True, False])
-def test_a_change_inside_the_pass_counts_although_it_keeps_the_norm(plain_rank, is_in_place):
-    p = plain_rank.weights[-1]
-
-    def flip():
-        p.grad = p.grad.neg_() if is_in_place else -p.grad
-
-    assert not plain_rank.step(after_backward=flip).is_sent and p.grad.equal(-p)
-
-
-@pytest.mark.parametrize("place", ["loop", "earlier hook", "new hook"])
-def test_a_script_that_begins_to_flip_signs_after_an_early_send_gets_those_gradients(plain_rank, place):
-    first, *_, last = plain_rank.weights
-
-    def flip(*_):
-        last.grad.data.neg_()
-
-    if place == "earlier hook":
-        plain_rank.register_hook(first, flip)
-        plain_rank.step()
-    elif place == "new hook":
-        plain_rank.step(compute_loss=lambda: (plain_rank.register_hook(first, flip), square(plain_rank.weights))[1])
-    else:
-        plain_rank.step(edit=flip)
-    assert last.grad.equal(-last) and plain_rank.written.count(0) == 2
 
 
 def test_an_error_inside_an_early_send_reaches_the_script_and_nothing_of_that_transfer_counts(rank, monkeypatch):
@@ -154,7 +105,7 @@ def test_the_buckets_leave_in_the_order_of_the_backward_pass(twist):
 
 def test_a_pass_that_changes_its_order_gives_the_right_gradients_and_is_watched_anew(rank):
     def backward_in(weights):
-        return lambda: square(weights)
+        return lambda: sum(p.square().sum() for p in weights) / 2
 
     for _ in range(3):
         rank.step(compute_loss=backward_in(rank.weights))

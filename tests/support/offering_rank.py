@@ -41,9 +41,8 @@ class OfferingRank:
         now: the time on its clock.
     """
 
-    def __init__(self, weights, bits=32, *, reduces_at_once=False):
+    def __init__(self, weights, bits=32):
         self.weights = weights
-        self.reduces_at_once = reduces_at_once
         self.offers = []
         self.written = []
         self.buckets = 0
@@ -81,14 +80,8 @@ class OfferingRank:
     def _square_weights(self):
         return sum(p.square().sum() for p in self.weights) / 2
 
-    def register_hook(self, x, hook):
-        return self._exchange.register_hook(torch.Tensor.register_hook, x, hook)
-
-    def step(self, *, seconds=0.0, passes=1, compute_loss=None, after_backward=lambda: None, edit=None):
-        """Each pass adds the weights to their gradients, and ``edit`` follows it. Return the last offer.
-
-        The all-reduce is inside ``backward()`` if the rank ``reduces_at_once`` and there is no edit.
-        """
+    def step(self, *, seconds=0.0, passes=1, compute_loss=None, after_backward=lambda: None, edit=lambda: None):
+        """Each pass adds the weights to their gradients, and ``edit`` follows it. Return the last offer."""
 
         def write(summand, bucket, out, write=GradientSummand.write):
             write(summand, bucket, out)
@@ -108,7 +101,6 @@ class OfferingRank:
                 after_backward()
                 self.now += seconds
                 self._exchange.end_backward()
-                if edit is not None:
-                    edit()
-                self._exchange.complete(follows_pass=self.reduces_at_once and edit is None)
+                edit()
+                self._exchange.complete()
         return self.offers[-1]

@@ -144,7 +144,7 @@ THREAD_RUN = Point("threading:Thread._bootstrap_inner", order=[Feature.KEPT])  #
 BACKWARD_HOOK = Point(
     *(f"torch:Tensor.register_{kind}" for kind in ("hook", "post_accumulate_grad_hook")),
     *(f"torch.nn:Module.register_{kind}_hook" for kind in ("backward", "full_backward", "full_backward_pre")),
-    order=[Feature.VARIABLES, Feature.RANK],
+    order=[Feature.VARIABLES],
     is_eager_only=True,
 )
 EVAL = Point("torch.nn:Module.eval", order=[Feature.ONE_MODEL], is_eager_only=True)

@@ -136,7 +136,6 @@ class Rank:
     def install(self) -> None:
         self.own_state.logs.install()
         points.BACKWARD.set(Feature.RANK, self._backward)
-        points.BACKWARD_HOOK.set(Feature.RANK, self.gradients.register_hook)
         points.SCALE.set(Feature.RANK, self.backward.scale)
         points.SHARDED_SCALE.set(Feature.RANK, self.backward.scale)
         points.CLIP_NORM.set(Feature.RANK, self.gradients.clip)
@@ -287,12 +286,10 @@ class Rank:
         slices = self._data.slices
         own = self.backward.loss  # That waits for the device, whose time belongs to the step.
         if own is None or not slices.are_cut or slices.fills is None or self._controller.orders.has_whole_steps:
-            self.gradients.complete(follows_pass=True)
+            self.gradients.complete()
             return
         scale = self._controller.work.loss_scale(slices.latest)
-        loss = self.gradients.complete(
-            own * scale if scale else 0.0, attach=self.backward.pack_slice, follows_pass=True
-        )
+        loss = self.gradients.complete(own * scale if scale else 0.0, attach=self.backward.pack_slice)
         if self._controller.all_reduce.is_needed and count_ranks() == 1 and slices.verdict.keeps_loss:
             self.backward.replace_loss(float(loss))
         self.backward.end_slice(self.gradients.attachments)

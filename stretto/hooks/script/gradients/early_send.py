@@ -1,8 +1,7 @@
 """Sends finished buckets of gradients while the backward pass computes the others.
 
 The buckets follow the order of an earlier pass, as in DDP. That is a guess: the last bucket checks that the gradients
-are still those that were sent. It compares their bits if the script has registered backward hooks, or if its loop runs
-before the all-reduce. Otherwise their norms and their counts of writes are enough.
+are still those that were sent.
 
 A CPU encodes a bucket in the hook, while it is in the cache. A GPU runs far behind the script that queues its kernels.
 So an event marks where the queue has finished a bucket, and a thread encodes it after that event, in a side stream.
@@ -21,7 +20,7 @@ import torch
 from torch import Tensor
 
 from ...shared.devices import SideStreams
-from ...shared.torch_internals import count_writes, without_dispatch_modes
+from ...shared.torch_internals import without_dispatch_modes
 from ...shared.unrecorded import unrecorded
 from ..timing import WorkClock
 from .summand import GradientSummand
@@ -52,7 +51,7 @@ class EarlySend:
         find_weight: returns the factor on the gradients. It may read the scale of a ``GradScaler`` from the device.
 
     Attributes:
-        has_failed: whether an error has left the transfer in an unknown state, or a sent gradient was written again.
+        has_failed: whether an error has left the transfer in an unknown state.
     """
 
     def __init__(
@@ -63,9 +62,6 @@ class EarlySend:
         self._find_weight = find_weight
         self._clock = clock
         self.has_failed = False
-        self._noted_buckets = 0
-        self._writes: dict[int, tuple[Tensor | None, int]] = {}
-        """By the number of a parameter, its finished gradient and how often that had been written."""
         parameters = summand.trained.parameters
         devices = {p.device for p in parameters if not p.is_cpu}
         self._streams = SideStreams(devices)
@@ -79,26 +75,12 @@ class EarlySend:
         if self._thread is not None:
             self._thread.start()
 
-    @unrecorded
     def _on_finished(self, buckets: int, _: Tensor) -> None:
-        if not self._summand.compares_bits:
-            self._note_writes(buckets)
         if self._thread is None:
             with self._clock.stopped():
                 self._send(buckets)
         else:
             self._finished.put((buckets, self._streams.record_events()))
-
-    def _note_writes(self, buckets: int) -> None:
-        """The thread would be too late for that, since a write counts when it is queued."""
-        for pieces in self._summand.layout.pieces[self._noted_buckets : buckets]:
-            for piece in pieces:
-                self._writes.setdefault(piece.tensor, self._describe_gradient(piece.tensor))
-        self._noted_buckets = max(self._noted_buckets, buckets)
-
-    def _describe_gradient(self, number: int) -> tuple[Tensor | None, int]:
-        gradient = self._summand.trained.parameters[number].grad
-        return gradient, 0 if gradient is None else count_writes(gradient)
 
     def _follow(self) -> None:
         self._streams.select_device()
@@ -125,7 +107,6 @@ class EarlySend:
             self.has_failed = True
             raise
 
-    @unrecorded
     def stop(self) -> None:
         """Wait until the device has ended the pass, whose time belongs to the step."""
         for hook in self._hooks:
@@ -134,6 +115,3 @@ class EarlySend:
             self._finished.put((0, self._streams.record_events()))
             self._thread.join()
         self._summand.is_early = False
-        for number, (gradient, writes) in self._writes.items():
-            latest, latest_writes = self._describe_gradient(number)
-            self.has_failed |= latest is not gradient or latest_writes != writes

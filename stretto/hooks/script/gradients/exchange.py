@@ -95,9 +95,6 @@ class GradientExchange:
         self._watch: OrderWatch | None = None
         self._order: tuple[object, tuple[int, ...]] = None, ()
         """Some parameters, and the order in which a backward pass has finished their gradients."""
-        self._has_script_hooks = False
-        self._follows_pass = False
-        """Whether the latest all-reduce has followed its backward pass before that returned to the script."""
         self._seed: int | None = None
         self._pause = self._pause_left = _FIRST_PAUSE
         self._all_reduces: dict[int, int] = {}
@@ -146,18 +143,9 @@ class GradientExchange:
             self._order = (trained.sizes, trained.positions), ()
             self._watch = OrderWatch(trained.parameters)
         elif transfer is not None and not transfer.written and _summand_of(transfer).layout.finished_buckets:
-            summand = _summand_of(transfer)
-            summand.compares_bits = self._may_be_edited
-            self._early = EarlySend(transfer, summand, partial(self._find_weight, contribution), self._clock)
-
-    def register_hook(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
-        self._has_script_hooks |= not unrecorded.depth
-        return proceed(*args, **kwargs)
-
-    @property
-    def _may_be_edited(self) -> bool:
-        """Whether the script's own code runs between an early send and its all-reduce."""
-        return self._has_script_hooks or not self._follows_pass
+            self._early = EarlySend(
+                transfer, _summand_of(transfer), partial(self._find_weight, contribution), self._clock
+            )
 
     def _begin_transfer(self, trained: TrainedParameters) -> Transfer | None:
         """Return the next all-reduce, if there is a plan for these parameters."""
@@ -220,12 +208,11 @@ class GradientExchange:
             return None
         summand = _summand_of(transfer)
         has_same_weight = not transfer.written or summand.weight == weight
-        is_usable = has_same_weight and (summand.compares_bits or not self._may_be_edited)
-        if is_usable:
+        if has_same_weight:
             summand.weight = weight
             summand.has_samples = has_samples
             transfer.write_rest()
-        if is_usable and not summand.has_changed:
+        if has_same_weight and not summand.has_changed:
             return summand
         self._discard_transfer()
         return None
@@ -264,8 +251,6 @@ class GradientExchange:
         compute: Callable[[Sequence[int]], Tensor] | None = None,
         inputs: tuple[float, ...] = (),
         attach: Callable[[], bytes] = bytes,
-        *,
-        follows_pass: bool = False,
     ) -> Tensor | float:
         """Turn the accumulated gradients into those that the optimizer applies, and return the loss of the step.
 
@@ -274,9 +259,7 @@ class GradientExchange:
             compute: computes further micro-batches, and returns the sum of their losses.
             inputs: see :class:`~stretto.hooks.messages.gradients.Gradients`.
             attach: returns what the other machines then have in ``attachments``.
-            follows_pass: whether the script is still inside its call of ``backward()``.
         """
-        self._follows_pass = follows_pass
         self.attachments = []
         controller = self._controller
         if not controller.all_reduce.is_needed:

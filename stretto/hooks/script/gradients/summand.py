@@ -14,7 +14,7 @@ from ...shared.devices import wait_for
 from ...shared.parts import local_part
 from ...shared.quantization import Sections, TileCodec, Values
 from ...shared.tiles import Precision, Tiles
-from ...shared.torch_internals import has_addresses, norm_all
+from ...shared.torch_internals import has_addresses
 from .layout import find_layout
 from .parameters import TrainedParameters
 
@@ -33,7 +33,6 @@ class GradientSummand:
         has_samples: if not, it claims no gradient for any parameter.
         is_early: while set, the gradients of the written buckets may still change.
         has_changed: whether one has. The last bucket finds that out.
-        compares_bits: whether that takes checksums. Otherwise only norms are compared, which is much quicker.
     """
 
     def __init__(self, trained: TrainedParameters, order: tuple[int, ...], precision: Precision) -> None:
@@ -44,10 +43,9 @@ class GradientSummand:
         self.has_samples = False
         self.is_early = False
         self.has_changed = False
-        self.compares_bits = True
         self._precision = precision
         self._norms: list[float] = []
-        self._fingerprints: dict[int, Tensor] = {}
+        self._checksums: dict[int, Tensor] = {}
         self._dense: dict[int, Tensor] = {}  # The latest sparse gradient, which may fill many buckets.
         self._uploaded_bytes = 0
 
@@ -58,24 +56,21 @@ class GradientSummand:
 
     @property
     def early_buckets(self) -> int:
-        return len(self._fingerprints)
+        return len(self._checksums)
 
     def write(self, bucket: int, out: Sections) -> None:
         """That waits for the device once."""
         codec = self.find_codec(bucket)
         staged = _stage(codec, out)
-        values = self.fetch(bucket)
-        checksums: list[Tensor] | None = [] if self.is_early and self.compares_bits else None
-        if self.is_early and not self.compares_bits:  # (first, since a device may change the gradients meanwhile)
-            self._fingerprints[bucket] = self._take_fingerprint(codec, values)
-        numbers = codec.encode(values, staged, self.weight, checksums)
+        checksums: list[Tensor] | None = [] if self.is_early else None
+        numbers = codec.encode(self.fetch(bucket), staged, self.weight, checksums)
         is_last = bucket == len(self.tiles) - 1
         changes = self._find_changes(codec.device) if is_last else []
         found = _download(staged, out, torch.stack([*numbers, *changes]))
         self._norms += found[: len(numbers)]
         self.has_changed = any(found[len(numbers) :])
         if checksums is not None:
-            self._fingerprints[bucket] = torch.cat(checksums)
+            self._checksums[bucket] = torch.cat(checksums)
         for section in () if self.weight else out:  # (a product would keep NaN)
             section.zero_()
         if is_last and self.has_samples:
@@ -86,18 +81,9 @@ class GradientSummand:
     def _find_changes(self, device: torch.device) -> list[Tensor]:
         """A script may write through ``.data``, which leaves no other trace."""
         return [
-            self._take_fingerprint(self.find_codec(bucket), self.fetch(bucket)).ne(sent).any().to(device)
-            for bucket, sent in self._fingerprints.items()
+            torch.cat(self.find_codec(bucket).checksum(self.fetch(bucket))).ne(sent).any().to(device)
+            for bucket, sent in self._checksums.items()
         ]
-
-    def _take_fingerprint(self, codec: TileCodec, values: Values) -> Tensor:
-        """Return a vector of int32, whose length depends only on the bucket."""
-        if self.compares_bits:
-            return torch.cat(codec.checksum(values))
-        dtype = torch.float64 if self._precision.is_double else torch.float32
-        zero = torch.zeros((), dtype=dtype, device=codec.device)
-        norms = norm_all([zero if x is None else x for x in values], dtype)
-        return torch.stack([x.to(codec.device) for x in norms]).view(torch.int32)
 
     def add(self, bucket: int, tiles: Tiles, summands: Sequence[Sections], out: Sections) -> None:
         codec = _find_codec(tiles, self._precision, self.find_codec(bucket).device)
