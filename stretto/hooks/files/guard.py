@@ -65,7 +65,7 @@ class FileGuard:
             self._paused_threads -= thread
 
     def rename_unnoticed(self, source: Path, target: Path) -> None:
-        """Rename a file for Stretto itself. A rename of the script may be undone, or be left to another copy."""
+        """Rename a file for good. The file rules would take a plain rename for the script's, and might undo it."""
         sharing = self.log.config.sharing
         with self.paused(), nullcontext() if sharing is None else share_paths(sharing).paused():
             source.rename(target)

@@ -206,8 +206,7 @@ class ThisDisk(Disk):
     @property
     def _next_copy_at(self) -> float:
         """When the run can afford another round that copies the weights."""
-        seconds = min(self._copy_seconds, default=0.0)
-        return self._copied_at + pause_after_save(seconds, self._copied_at - self._begun, False)
+        return self._copied_at + pause_after_save(min(self._copy_seconds, default=0.0), self._copied_at - self._begun)
 
     def _say(self, text: Detail | str) -> None:
         if self._host.speaks_for_all or self._group.labels[0] == self._group.label:

@@ -1,9 +1,9 @@
 """Saves the run behind the rounds.
 
 The interval is 1% of the time so far, and at least a second. It is longer if saving would take over 2% of the time, but
-over ten minutes only if saving would take over 10%. The same holds for an interval over the time so far, unless several
-machines have the state in their scripts. A machine also saves when it is stopped or blocked, when a training ends, and
-when a backup asks for it.
+over ten minutes only if saving would take over 10%. Unless several machines share the steps, it also exceeds the time
+so far only then. A machine also saves when it is stopped or blocked, when a training ends, and when a backup asks for
+it.
 An unfinished round is trained again.
 """
 
@@ -45,14 +45,14 @@ class _Changed(Exception):
     """A round has gone on while its weights were saved."""
 
 
-def pause_after_save(seconds: float, time_so_far: float, is_replicated: bool) -> float:
+def pause_after_save(seconds: float, time_so_far: float, is_replicated: bool = False) -> float:
     """Return the seconds until the next regular save, after one that took ``seconds``.
 
-    >>> [pause_after_save(seconds, 900, False) for seconds in (0.01, 2, 30, 100)]
+    >>> [pause_after_save(seconds, 900) for seconds in (0.01, 2, 30, 100)]
     [9.0, 100.0, 600.0, 1000.0]
-    >>> [pause_after_save(1, time_so_far, False) for time_so_far in (0, 20, 80)]
+    >>> [pause_after_save(1, time_so_far) for time_so_far in (0, 20, 80)]
     [10.0, 20, 50.0]
-    >>> pause_after_save(1, 0, True)
+    >>> pause_after_save(1, 0, is_replicated=True)
     50.0
     """
     usual = max(_AT_RISK * time_so_far, seconds / _BUSY)
@@ -121,7 +121,7 @@ class Saver:
             self._blocked_at = time.monotonic()
 
     def set_replicated(self, is_replicated: bool) -> None:
-        """Say whether several machines share the steps. The last one that is left saves as soon as it can afford."""
+        """Say whether several machines share the steps. When that ends, the next save is brought forward."""
         if self._is_replicated and not is_replicated:
             self._due_at = min(self._due_at, self._allowed_at)
         self._is_replicated = is_replicated

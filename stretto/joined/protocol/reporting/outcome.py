@@ -16,7 +16,7 @@ from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import RUNNING, Status
 
 _HARMFUL: Final = 0.03
-"""A larger fraction of untrained data gets a warning."""
+"""A larger fraction of untrained data gets a warning, or an error if a shard has no machine at the end."""
 
 
 def describe_tally(tally: EpochTally | StepTally, final: Status | None, state: RunState, config: RunConfig) -> str:
@@ -92,8 +92,8 @@ def describe_untrained_shards(
     whose = f"shards of machines {', '.join(map(str, vacant))}" if vacant[1:] else f"shard of machine {vacant[0]}"
     return (
         f"the run has ended without the {whose}, and {fraction:.0%} of the data stayed untrained. The model is kept, "
-        f"but the exit code is {DataError.exit_code}. Train again, and replace a lost machine, or use --divide steps, "
-        "with which the others take over its work"
+        f"but the exit code is {DataError.exit_code}. Remove the cause, and train again. With --divide steps, the "
+        "other machines take over the work of one that fails"
     )
 
 
