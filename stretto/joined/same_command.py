@@ -109,10 +109,8 @@ class Choice:
         if not self._found:
             return None
         former, save = max(self._found, key=_rank)
-        say(
-            f"{former.display_name} was interrupted, and continues: {save}. After Ctrl-C, the same command would "
-            "start anew"
-        )
+        hint = "To start anew, press Ctrl-C and repeat the command"
+        say(f"{former.display_name} was interrupted, and continues: {save}. {hint}")
         if others := [other for other, _ in self._found if other is not former]:
             names = ", ".join(other.display_name for other in others)
             say(f"also interrupted, and left for another job or for --resume-from: {names}")
