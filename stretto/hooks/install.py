@@ -10,6 +10,7 @@ import atexit
 import os
 from base64 import b64decode, b64encode
 from dataclasses import replace
+from functools import partial
 from itertools import count
 
 import torch
@@ -23,6 +24,7 @@ from .accumulation.loop import AccumulatingLoop
 from .data.random_streams import seed_process
 from .data.rank_data import RankData
 from .encoding import decode, encode
+from .files.database_watch import watch_only_databases
 from .files.guard import guard_for
 from .files.processes import CommandProcess, process_for
 from .filling.whole_values import WholeValues
@@ -39,6 +41,7 @@ from .messages.leader import ROWS, Briefing
 from .past.last_checkpoint import LastCheckpoint
 from .past.loop import LoopPast
 from .restarted_files import guard_files
+from .resuming.repeated_rows import check_rows
 from .resuming.resumption import Resumption
 from .resuming.saved_files import SavedFiles
 from .resuming.variable_watch import VariableWatch
@@ -124,7 +127,7 @@ def _check_first_steps(
     if process is not None:
         process.watch.on_other_run = check.on_other_run
         if resumption is not None and resumption.has_save:
-            process.on_repeated_write = check.on_repeated_write
+            process.on_repeated_write = process.databases.on_repeated_rows = check.on_repeated_write
 
 
 def _for_later_process(settings: Settings, process: CommandProcess) -> Settings:
@@ -212,6 +215,9 @@ def _install_features(
         LastCheckpoint(settings, data.controller).install()
     if resumption is not None:
         resumption.install()
+    elif settings.journal is not None:
+        databases = watch_only_databases(settings.journal)
+        points.AFTER_SYNC.set(Feature.RESUME, partial(check_rows, databases, data.controller, rank.verdict))
 
     def choose_features() -> None:
         set_unused(() if check.is_watching else data.controller.training.unused_features)  # (a test must end first)

@@ -51,6 +51,8 @@ class CatchUpFiles:
         self._has_undone = False
         self._programs: dict[Any, tuple[list[Path], ExitStack]] = {}
         """Those that a replay has started, and that may still write these files."""
+        self._late_programs: dict[Any, dict[Path, float | None]] = {}
+        """Those that have outlasted the replay, with the times of their files."""
         self._waiting_thread: int | None = None
         self._created: set[Path] = set()
         self._unchanged: dict[Path, float] = {}
@@ -79,6 +81,7 @@ class CatchUpFiles:
             self._paths.is_training = True
             self._paths.is_behind = lambda: self.is_behind
         self._follow()
+        self._watch_late_programs()
         if self._data.controller.orders.is_fast_forwarding and not self._find_past().continues_save:
             self._guard.install()  # A script that has trained so far is behind after this step.
         if self._has_originals and self.is_behind:
@@ -112,6 +115,7 @@ class CatchUpFiles:
         if has_caught_up and self._has_undone:
             self._undo()
         self._distrust_files()
+        self._watch_late_programs()
         self._guard.since = time.time()
         time.sleep(_TICK_SECONDS)
         with self._guard.paused():
@@ -150,18 +154,29 @@ class CatchUpFiles:
         with ExitStack() as guarding:
             paths = [] if self._waiting_thread == get_ident() else guarding.enter_context(self._guarding(args, kwargs))
             proceed(program, *args, **kwargs)
-            if files := list(filter(os.path.isfile, paths)):
-                self._programs[program] = files, guarding.pop_all()
+            if paths:
+                self._programs[program] = paths, guarding.pop_all()
 
     def _end_programs(self, seconds: float | None = None) -> None:
-        """Stop guarding those that have ended. With ``seconds``, wait so long for the others, and then leave them."""
+        """Stop guarding those that have ended. With ``seconds``, wait so long for those that have files, and stop."""
         deadline = time.monotonic() + (seconds or 0.0)
-        for program in list(self._programs):
+        for program, (paths, _) in list(self._programs.items()):
             with suppress(TimeoutExpired):
-                program.wait(max(0.0, deadline - time.monotonic()))
+                program.wait(max(0.0, deadline - time.monotonic()) * any(map(os.path.isfile, paths)))
             if (program.returncode is not None or seconds is not None) and (ended := self._programs.pop(program, None)):
                 ended[1].close()
                 self._has_originals = True
+                if program.returncode is None:
+                    self._late_programs[program] = dict.fromkeys(ended[0])
+
+    def _watch_late_programs(self) -> None:
+        """What one writes after the catch-up belongs to an earlier step, and the run may have a later version."""
+        for program, times in list(self._late_programs.items()):
+            if program.poll() is not None:
+                del self._late_programs[program]
+            now = {path: _find_time(path) for path in times}
+            self._find_past().distrust([path for path in now if times[path] not in (None, now[path])])
+            times.update(now)
 
     @contextmanager
     def _guarding(self, args: Any, kwargs: Any) -> Iterator[list[Path]]:
@@ -169,9 +184,9 @@ class CatchUpFiles:
         if not (self.lacks_weights and self._data.controller.division.is_in_lockstep):
             yield []
             return
-        named = (path for path, appends in find_files_of_call(args, kwargs).items() if not appends)
-        paths = [path for path in named if not (os.access(path, os.X_OK) or path.suffix == ".py")]
         earlier = {*self._unchanged, *self._created}
+        named = (path for path, appends in find_files_of_call(args, kwargs, earlier.copy).items() if not appends)
+        paths = [path for path in named if not (os.access(path, os.X_OK) or path.suffix in (".py", ".sh"))]
         for path in paths:
             self._guard.before_write(path, keeps_content=True)
         times = {path: _find_time(path) for path in paths if path not in earlier}
@@ -183,6 +198,8 @@ class CatchUpFiles:
                 self._created.discard(path)
 
     def _keep(self, path: Path) -> None:
+        for times in self._late_programs.values():  # (the script itself replaces it)
+            times.pop(path, None)
         if not self._has_caught_up:
             self._has_originals = True
             self._log.add(path)

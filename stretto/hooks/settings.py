@@ -78,6 +78,7 @@ class Settings(Message):
         is_dry_run: whether ``stretto plan`` only times the first steps.
         undo_log: which files the command must not replace.
         resume: None unless this machine may train alone.
+        journal: takes the place of ``resume`` if it may not. Only its databases and its shell's logs are noted there.
         first_steps: None if the script joins others that are training.
         shortcut_file, disabled_shortcuts: see :class:`~.shared.shortcut_use.Shortcuts`.
     """
@@ -102,6 +103,7 @@ class Settings(Message):
     is_dry_run: bool = False
     undo_log: UndoConfig | None = None
     resume: ResumeConfig | None = None
+    journal: ResumeConfig | None = None
     first_steps: FirstStepsConfig | None = None
     shortcut_file: str = ""
     disabled_shortcuts: tuple[str, ...] = ()

@@ -285,6 +285,23 @@ def test_copied_folders_marks_and_models_in_the_folder_of_a_tracker_are_as_alone
     assert is_as_alone(training) and "begins again" not in training.said
 
 
+def test_files_that_a_program_gets_by_a_wildcard_or_in_a_shell_script_are_as_alone(jobs):
+    source = """
+        torch.manual_seed(0)
+        os.makedirs("copies", exist_ok=True)
+        for step, _ in make_steps(model := nn.Linear(4, 1)):
+            if step % 10 == 0:
+                torch.save(model.state_dict(), f"step-{step}.pt")
+                torch.save(model.state_dict(), "last.pt")
+                os.system("cp step-*.pt copies && rm step-*.pt")
+            if step == 20:
+                os.system("sh keep.sh")
+    """
+    training = jobs(source=source, has_output=False, files={"keep.sh": "cp last.pt best.pt\necho kept >> kept.txt\n"})
+    training.finish(Stop(0.7, "power cut"))
+    assert is_as_alone(training) and "begins again" not in training.said
+
+
 def test_a_replay_fills_a_cache_of_samples_with_the_true_ones(jobs):
     source = """
         class Samples(torch.utils.data.Dataset):

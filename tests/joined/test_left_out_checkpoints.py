@@ -36,3 +36,16 @@ def test_only_reading_one_makes_the_training_begin_again(jobs, monkeypatch, limi
     assert ("begins again" in training.said) == (averages and not limit)
     assert all(path.stat().st_size for path in training.project.rglob("*") if path.is_file())
     assert bool(training.list_differences()) != averages
+
+
+@pytest.mark.parametrize("reads", [True, False])
+def test_a_later_process_of_the_command_finds_them_all_too(jobs, monkeypatch, reads):
+    pytest.importorskip("transformers.trainer")
+    monkeypatch.setattr("stretto.joined.backup.pacing.Pacing.find_budget", lambda *_, **__: 0)
+    source = SCRIPT.format(limit=None, averages=f"{reads} and sys.argv[1:]")
+    source = source.replace("    transformers.Trainer(", "    sys.argv[1:] or transformers.Trainer(")
+    training = jobs(source=source, shell="train(), train('average')")
+    training.finish(Stop(0.5, takes_disk=True))
+    assert "leaves out periodic" in training.said and ("begins again" in training.said) == reads
+    assert all(path.stat().st_size for path in training.project.rglob("*") if path.is_file())
+    assert bool(training.list_differences()) != reads

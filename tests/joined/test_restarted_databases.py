@@ -154,9 +154,10 @@ def test_a_machine_that_trains_beside_a_spare_has_each_row_once(jobs):
     assert rows == execute(training.top / "alone/losses-0.db", "SELECT * FROM steps")
 
 
-def test_with_shared_steps_a_restart_fails_until_the_database_is_moved_away(jobs, monkeypatch):
+@pytest.mark.parametrize("options", [(), ("--divide=steps",)], ids=str)
+def test_with_shared_steps_a_restart_fails_until_the_database_is_moved_away(jobs, monkeypatch, options):
     scripted_policy.share_if_possible(monkeypatch)
-    training = use_local_copies(jobs(source=OF_MACHINES))
+    training = use_local_copies(jobs(source=OF_MACHINES), *options)
     training.script.append("{machine}")
     training.run(Stop(0.8))
     code, said = say_last(training)

@@ -44,6 +44,7 @@ class UndoConfig(Message):
         started: when the command started.
         sharing: None unless other copies of the command may write the same paths.
         appended: the folder of the notes on its logs, which outlasts a job; empty in a run of one machine.
+        outputs: the inodes of the command's standard output and error.
     """
 
     folder: str
@@ -56,6 +57,7 @@ class UndoConfig(Message):
     started: float = 0.0
     sharing: SharingConfig | None = None
     appended: str = ""
+    outputs: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)

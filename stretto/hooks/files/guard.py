@@ -19,9 +19,11 @@ from ..intercept import points
 from ..shared.errors import UsageError
 from ..shared.features import Feature
 from .config import CACHES, SYSTEM_FOLDERS, UndoConfig
+from .database_watch import watch_only_databases
 from .first_start import FirstStart
 from .processes import process_for
 from .shared_paths import share_paths
+from .shell_logs import interrupt_shell
 from .undo_log import UndoLog, detach, resolve, walk_files
 
 
@@ -194,5 +196,8 @@ def guard_from_start(settings: str) -> None:
     """Call it before the script's first line, with the encoded settings."""
     if (resume := decode_field(settings, "resume")) is not None and process_for(resume).is_finished:
         return
+    if (journal := decode_field(settings, "journal")) is not None:
+        interrupt_shell(journal.journal)
+        watch_only_databases(journal)
     if (config := decode_field(settings, "undo_log")) is not None:
         guard_for(config)

@@ -63,6 +63,7 @@ class Journal:
         replayed: the same, but only since the files were last hidden.
         renamed: the present names of paths that a later start has named otherwise.
         read: the checksums of the modules and small files that the command has used.
+        left_out: the modes of the checkpoints that the run lacks, while no empty files stand for them.
         databases: those of SQLite that the command has written.
         boundary: when the latest finished training has ended; 0 if there is none.
     """
@@ -79,6 +80,7 @@ class Journal:
         self._former_names: dict[Path, list[Path]] = {}
         self.log_ends = LogEnds(self.folder)
         self.read: dict[Path, str] = {}
+        self.left_out: dict[Path, int] = {}
         self.databases: set[Path] = set()
         self.boundary = 0.0
 
@@ -104,6 +106,9 @@ class Journal:
         if kind == "written":
             for entries in (self.written, self.replayed):
                 entries.setdefault(path, Written(**value)).add(Written(**value))
+            self.left_out.pop(path, None)
+        elif kind == "left out":
+            self.left_out[path] = value
         elif kind == "renamed":
             self._follow_rename(path, Path(value))
         elif kind == "read":

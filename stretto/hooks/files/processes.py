@@ -29,9 +29,10 @@ from ..shared.features import Feature
 from ..shared.logging import logger
 from ..shared.seeds import derive_seed
 from .config import ResumeConfig
-from .databases import follow
+from .database_watch import DatabaseWatch
 from .journal import Journal
 from .rewind import RunFiles
+from .shell_logs import interrupt_shell
 from .watch import FileWatch
 
 TRAIN_AGAIN: Final = "train-again"
@@ -46,6 +47,7 @@ class CommandProcess:
 
     Attributes:
         name: the same at each start of the command. The ranks of a training, and their workers, share it.
+        is_child: whether ``multiprocessing`` has started it.
         number: how many other processes have trained before it.
         is_finished: whether the run has left its training behind, if it has one.
         is_later: whether its training would follow that of the saved run.
@@ -55,7 +57,6 @@ class CommandProcess:
         has_own_pipe: whether a shell script takes its output.
         describe_used: returns the digests of the variables and the files that it has read.
         on_repeated_write: gets a file that has the changes which the script repeats. It may end the script.
-        extended_database: one to which it has added rows, and that still has those of an earlier start.
     """
 
     def __init__(self, config: ResumeConfig) -> None:
@@ -64,9 +65,9 @@ class CommandProcess:
         self.attachments = Attachments(config.attachments)
         self.watch = FileWatch(Journal(config))
         self.files = RunFiles(self.watch.journal, self.watch.counts)
-        self._is_child = _VARIABLE in os.environ and any("from multiprocessing" in word for word in sys.orig_argv[:4])
+        self.is_child = _VARIABLE in os.environ and any("from multiprocessing" in word for word in sys.orig_argv[:4])
         self._is_first_rank = os.environ.get("RANK", "0") == "0"
-        self.name = os.environ[_VARIABLE] = os.environ[_VARIABLE] if self._is_child else self._choose_name()
+        self.name = os.environ[_VARIABLE] = os.environ[_VARIABLE] if self.is_child else self._choose_name()
         others = {name for name in os.listdir(self._marks) if name.startswith(_TRAINED)} - {_TRAINED + self.name}
         self.number = len(others) if config.is_only_machine else 0
         finished = self.attachments.read(attachments.FINISHED) or []
@@ -78,7 +79,7 @@ class CommandProcess:
         self.has_own_pipe = _is_other_pipe(config.stdout)
         self.describe_used: Callable[[], dict[str, Any]] = dict
         self.on_repeated_write: Callable[[Path], None] = lambda _: None
-        self.extended_database: Path | None = None
+        self.databases = DatabaseWatch(self.watch, self.number)
         self._output: list[str] = []
         self._room = _MAX_OUTPUT
         self._has_failed = False
@@ -104,14 +105,14 @@ class CommandProcess:
         return f"{key}-{number - int(os.environ.get('TORCHELASTIC_RESTART_COUNT', '0'))}"
 
     def install(self) -> None:
-        if self.is_known and not self._is_child:
+        interrupt_shell(self._config.journal)
+        if self.is_known and not self.is_child:
             self._skip()
-        if not self._is_child:
+        if not self.is_child:
             ENTROPY.install(self._choose_seed())
         self.watch.install()
-        points.DATABASE.set(Feature.JOURNAL, self._connect)
-        atexit.register(self.files.databases.before_exit)
-        if self._config.is_only_machine and not (self._is_child or self.is_finished):
+        self.databases.install()
+        if self._config.is_only_machine and not (self.is_child or self.is_finished):
             atexit.register(self._on_exit)
             points.EXIT.set(Feature.JOURNAL, self._exit)
             if self.has_own_pipe:
@@ -130,32 +131,6 @@ class CommandProcess:
                 self.on_repeated_write(path)
             (self._marks / TRAIN_AGAIN).write_text(reason, encoding="utf-8")
         os._exit(1)
-
-    # Databases
-
-    def _connect(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
-        connection = proceed(*args, **kwargs)
-        follow(connection, self._may_have_rows, self._before_database_write)
-        return connection
-
-    def _may_have_rows(self, path: Path) -> bool:
-        """A hidden database is that of a tool."""
-        parts = Path(self.watch.journal.name_of(path)).parts
-        return self.watch.may_be_result(path) and not any(part.startswith(".") for part in parts)
-
-    def _before_database_write(self, path: Path, kind: str) -> None:
-        """What a loader writes is a cache."""
-        databases = self.files.databases
-        is_of_loader = self.watch.is_loading or _is_data_worker()
-        with self.watch.paused(), suppress(OSError):
-            if is_of_loader or kind == "other":
-                databases.before_upkeep(path)
-                return
-            if kind == "rows" and databases.would_repeat_rows(path, is_of_training=self.watch.step > 0):
-                self.extended_database = path
-                if self.watch.journal.is_rewound:
-                    self.on_repeated_write(path)
-            databases.before_write(path, self.number, has_rows=kind == "rows")
 
     # The end of a training process
 
@@ -182,7 +157,9 @@ class CommandProcess:
             return
         self.watch.flush()
         with self.watch.paused(), suppress(OSError):
+            self.files.show_left_out()
             left = {"files": self.files.describe(), "output": "".join(self._output), "time": time.time()}
+            self.files.remove_left_out()
             self.attachments.write(f"{attachments.PROCESS}-{self.name}", left | {"used": self.describe_used()})
             self.watch.end_training()
             self.watch.journal.refresh()
@@ -206,12 +183,8 @@ class CommandProcess:
             self.watch.flush()  # (else a log behind the pipe would get the output twice)
             self.files.show(left["files"], until=left["time"])
         self.note_training()
+        interrupt_shell(self._config.journal).begin_turn()
         os._exit(0)
-
-
-def _is_data_worker() -> bool:
-    data = sys.modules.get("torch.utils.data")
-    return data is not None and data.get_worker_info() is not None
 
 
 def _is_other_pipe(inode: int) -> bool:

@@ -4,25 +4,32 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from .shell_scripts import read_scripts
 from .undo_log import resolve
 
 _WORD: Final = re.compile(r"""(>>\s*)?(?:'([^']+)'|"([^"]+)"|([^\s'"<>|;&=]+))""")
 _MAX_LENGTH: Final = 255
 
 
-def find_files_of_call(args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[Path, bool]:
+def find_files_of_call(
+    args: Sequence[Any], kwargs: Mapping[str, Any], list_own: Callable[[], Iterable[Path]]
+) -> dict[Path, bool]:
     """The same as :func:`find_named_files`, for the arguments of ``os.system()`` or ``subprocess.run()``."""
     command = args[0] if args else kwargs.get("args", kwargs.get("command"))
     is_valid = isinstance(command, (str, bytes, os.PathLike, list, tuple))
-    return find_named_files(command, kwargs.get("cwd")) if is_valid else {}
+    return find_named_files(command, kwargs.get("cwd"), list_own) if is_valid else {}
 
 
-def find_named_files(command: Any, folder: Any = None) -> dict[Path, bool]:
-    """Return the paths that a command may write, each with whether it appends. ``folder`` is where it runs.
+def find_named_files(
+    command: Any, folder: Any = None, list_own: Callable[[], Iterable[Path]] = tuple
+) -> dict[Path, bool]:
+    """Return the paths that a command or its shell scripts may write, each with whether it appends.
+
+    ``folder`` is where it runs. A wildcard stands for those of ``list_own``, which are the script's own files.
 
     >>> found = find_named_files("date >> /nowhere/log", "/nowhere")
     >>> {str(path): appends for path, appends in found.items()}
@@ -31,11 +38,17 @@ def find_named_files(command: Any, folder: Any = None) -> dict[Path, bool]:
     is_text = isinstance(command, (str, bytes, os.PathLike))
     words = [os.fsdecode(word) for word in ([command] if is_text else command)]
     names = dict.fromkeys(() if is_text else words, False)
-    names |= {"".join(name): bool(arrows) for word in words for arrows, *name in _WORD.findall(word)}
+    folder = os.fsdecode(folder or "")
+    for text in (*words, *read_scripts(words, folder).values()):
+        for arrows, *parts in _WORD.findall(text):
+            name = "".join(parts)
+            names[name] = names.get(name, False) or bool(arrows)
     paths = {
-        resolve(os.path.join(os.fsdecode(folder or ""), name)): appends
+        resolve(os.path.join(folder, name)): appends
         for name, appends in names.items()
         if "\0" not in name and all(len(os.fsencode(part)) <= _MAX_LENGTH for part in name.split(os.sep))
     }
+    if patterns := [str(path) for path in paths if "*" in str(path)]:
+        paths = {path: False for path in list_own() if any(map(path.match, patterns))} | paths
     copies = (target / path.name for target in filter(os.path.isdir, paths) for path in paths)
     return dict.fromkeys(copies, False) | paths

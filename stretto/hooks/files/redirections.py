@@ -7,6 +7,7 @@ import os
 import stat
 import termios
 import time
+from collections.abc import Collection
 from contextlib import suppress
 from glob import iglob
 from pathlib import Path
@@ -24,6 +25,10 @@ class Redirection(NamedTuple):
     path: Path
     tee: Path | None = None
 
+    @property
+    def appends(self) -> bool:
+        return self.tee is not None or bool(fcntl.fcntl(self.descriptor, fcntl.F_GETFL) & os.O_APPEND)
+
     def wait(self) -> None:
         """Return when the file has what this process has written."""
         deadline = time.monotonic() + _MAX_WAIT_SECONDS
@@ -33,10 +38,10 @@ class Redirection(NamedTuple):
 
 
 class Redirections:
-    """Those of this process. ``own_output`` is the inode of the command's standard output, which is none."""
+    """Those of this process. ``own_outputs`` are the inodes of the command's own output, which is none."""
 
-    def __init__(self, own_output: int) -> None:
-        self._own_output = own_output
+    def __init__(self, own_outputs: Collection[int]) -> None:
+        self._own_outputs = own_outputs
         self._behind_pipes: dict[tuple[int, int], list[Redirection]] = {}
 
     def find(self) -> list[Redirection]:
@@ -44,7 +49,7 @@ class Redirections:
         for descriptor in _STANDARD_OUTPUTS:
             with suppress(OSError):
                 status = os.fstat(descriptor)
-                if status.st_ino == self._own_output:
+                if status.st_ino in self._own_outputs:
                     continue
                 if stat.S_ISREG(status.st_mode) and status.st_nlink:
                     found.append(Redirection(descriptor, Path(os.readlink(f"/proc/self/fd/{descriptor}"))))
@@ -61,7 +66,11 @@ def _find_behind_pipe(descriptor: int, pipe: os.stat_result) -> list[Redirection
     for process in map(Path, iglob("/proc/[0-9]*")):
         with suppress(OSError):
             if os.path.samestat((process / "fd/0").stat(), pipe) and (process / "comm").read_bytes() == b"tee\n":
-                logs = (link for link in (process / "fd").iterdir() if _is_appended(link))
+                words = (process / "cmdline").read_bytes().split(b"\0")
+                named = {os.path.realpath(process / "cwd" / os.fsdecode(word)) for word in words}
+                logs = (
+                    link for link in (process / "fd").iterdir() if os.readlink(link) in named and _is_appended(link)
+                )
                 found += [Redirection(descriptor, link.readlink(), process) for link in logs]
     return found
 

@@ -235,7 +235,18 @@ class RunFiles:
 
     def remove_left_out(self) -> None:
         """Call it when the script has ended. Another program would take those empty files for checkpoints."""
-        _remove(*self.list_left_out())
+        for path in self.list_left_out():
+            self._journal.add("left out", path, stat.S_IMODE(path.stat().st_mode))
+            _remove(path)
+
+    def show_left_out(self) -> bool:
+        """Undo that for a later script, and return whether there are any."""
+        self._journal.refresh()
+        missing = {path: mode for path, mode in self._journal.left_out.items() if not os.path.lexists(path)}
+        for path, mode in missing.items():
+            mark_left_out(path, mode)
+            self._journal.add("written", path, Written())
+        return bool(missing)
 
     def _discard_replay(self, keeps: set[Path]) -> None:
         results = self._journal.list_results()
@@ -271,6 +282,8 @@ class RunFiles:
                 self._journal.add("written", target, Written(is_folder=True, step=one.step))
             elif not one.is_folder and not one.begins(target) and (until or not one.is_stream):
                 self._show_file(path, one, finder, target)
+                if until and not os.path.lexists(target) and (one.is_left_out or finder.is_dropped(path)):
+                    self._journal.add("left out", target, one.mode)
         for path, place in self._list_hidden().items() if until else ():
             if path not in self._journal.written and place.lstat().st_mtime < until:
                 _copy(place, path)

@@ -69,7 +69,7 @@ class FileWatch:
         self._updated_at: dict[Path, int] = {}
         self.maps = MemoryMaps(journal)
         self._writers = WeakSet[Any]()
-        self._redirections = Redirections(journal.config.stdout)
+        self._redirections = Redirections([journal.config.stdout])
 
     def install(self) -> None:
         points.AUDIT.set(Feature.JOURNAL, self._on_event)
@@ -159,13 +159,15 @@ class FileWatch:
                 if paths[path]:
                     self._note_end(path)
 
-    def list_written_in(self, folders: Collection[Path]) -> list[Path]:
-        """Return the files that the command has written below these paths, apart from logs."""
+    def list_written(self) -> list[Path]:
+        """Return the files that the command has written, apart from logs."""
         with self.paused():
             self.journal.refresh()
+        return [path for path, one in self.journal.written.copy().items() if not (one.is_folder or one.is_stream)]
+
+    def list_written_in(self, folders: Collection[Path]) -> list[Path]:
         tops = tuple(os.path.join(path, "") for path in folders if os.path.isdir(path))
-        written = self.journal.written.copy().items() if tops else ()
-        return [path for path, one in written if str(path).startswith(tops) and not (one.is_folder or one.is_stream)]
+        return [path for path in (self.list_written() if tops else ()) if str(path).startswith(tops)]
 
     def _after_program_in(self, folder: Path, begun: float, *, is_new: bool) -> None:
         """Note a folder that a program has filled during the training. One with older files may be of other jobs."""

@@ -433,9 +433,15 @@ class LoopPast(Past):
             self._batches.begin_watching()
             self._saves.begin_checking()
             self._follow_former_save()
-            if not (self._mode.has_save and self._resumption and self._resumption.has_own_pipe):
+            if not self._must_print_again:
                 self._output.watch_terminal()
         return True
+
+    @property
+    def _must_print_again(self) -> bool:
+        if self._resumption is not None and self._mode.has_save:
+            return self._resumption.has_own_pipe
+        return self._rank.own_state.logs.needs_all_output
 
     def _end_interval(self) -> None:
         if self._mode.thread is None:

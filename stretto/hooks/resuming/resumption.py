@@ -26,6 +26,7 @@ from ..shared.logging import logger
 from ..shared.unrecorded import unrecorded
 from .generators import get_states, set_states
 from .loaders import LoaderStates
+from .repeated_rows import check_rows
 from .saved_files import SavedFiles
 from .tensor_attachments import read_attachment, write_attachment
 from .trainings import FinishedTrainings, Place
@@ -33,7 +34,6 @@ from .variables import Variables
 
 _PROGRESS_SECONDS: Final = 10.0
 _UNKNOWN_DATA: Final = "its data workers have a dataset of earlier outputs. Load that with num_workers=0"
-_REPEATED_ROWS: Final = "it adds its rows to {!r} a second time. Move that database away before a restart"
 _OTHER_BATCH: Final = "its loader yields other batches than before. Let it keep no state but generators"
 
 
@@ -186,9 +186,8 @@ class Resumption:
         elif self.is_alone and self._controller.syncs.has_synced:
             self._trainings.after_update(self._place)
             self._of_framework = None
-        elif (path := self._process.extended_database) and not self._controller.orders.may_save:
-            self._process.extended_database = None
-            self._rank.verdict.fail(_REPEATED_ROWS.format(os.path.relpath(path)))
+        else:
+            check_rows(self._process.databases, self._controller, self._rank.verdict)
 
     def _pass_end(self) -> None:
         self._ending = ending = self._trainings.read(self._place)

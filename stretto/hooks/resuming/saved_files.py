@@ -61,6 +61,16 @@ class SavedFiles:
             "cv2", lambda module: replace(module, "imwrite", self._write) if hasattr(module, "imwrite") else None
         )
         when_imported("h5py", lambda module: replace(module.File, "__init__", self._open_hdf5))
+        if self._process.number and not self._process.is_child:
+            self._follow_left_out()
+
+    def _follow_left_out(self) -> None:
+        """This process may look for the checkpoints of an earlier one, as to evaluate or to average them."""
+        with self._watch.paused():
+            has_any = self._process.files.show_left_out()
+        if has_any:
+            self._follow_wrong_files()
+            atexit.register(self._on_exit)
 
     def _write(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
         for name in (*args[:2], kwargs.get("f"), kwargs.get("filename")):
@@ -106,7 +116,7 @@ class SavedFiles:
         self._watch.flush()
 
     def _following(self, args: Any, kwargs: Any) -> AbstractContextManager[None]:
-        if self._watch.is_paused or not (paths := find_files_of_call(args, kwargs)):
+        if self._watch.is_paused or not (paths := find_files_of_call(args, kwargs, self._watch.list_written)):
             return nullcontext()
         command = args[0] if args else kwargs.get("args", kwargs.get("command"))
         paths = dict.fromkeys(self._watch.list_written_in(paths), False) | paths

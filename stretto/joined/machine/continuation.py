@@ -26,6 +26,8 @@ from stretto.hooks.files.journal import Journal, Written
 from stretto.hooks.files.processes import TRAIN_AGAIN
 from stretto.hooks.files.rewind import RunFiles
 from stretto.hooks.files.saved_versions import FETCHED, end_keeping
+from stretto.hooks.files.shell_logs import ShellLogs
+from stretto.hooks.files.shell_scripts import find_appended
 from stretto.hooks.files.watch import FileWatch
 from stretto.hooks.messages.rounds import ATTACHMENT, StateTensor
 from stretto.hooks.shared import attachments
@@ -34,6 +36,7 @@ from stretto.hooks.shared.first_steps import MISMATCH
 from stretto.joined.files.output_files import JOURNAL, walk
 from stretto.joined.files.run_files import SENDING, find_fetched, locate_files
 from stretto.joined.launch import Launch
+from stretto.joined.machine.command import fill_in
 from stretto.joined.machine.first_steps import FIRST_STEPS
 from stretto.joined.saved.run import OptimizerState, SavedRun
 from stretto.launch.locks import lock_file
@@ -184,6 +187,8 @@ class Continuation:
         try:
             self._open_journal(config)
             self._rewind(config, machine)
+            command = fill_in(self._launch.command, machine, self._launch.machines)
+            ShellLogs(config.journal).begin_command(find_appended(command, os.environ))
             self._journal_size = Journal(config).size
         except OSError as e:
             raise DataError(
@@ -275,6 +280,7 @@ class Continuation:
         """Call it when the command has ended. If that was another training, its paths are none of this run."""
         if (journal := self._journal) is None:
             return
+        ShellLogs(journal.config.journal).end_turn()
         try:
             _files_of(journal).put_back()
             if (self._folder / FIRST_STEPS / MISMATCH).exists():

@@ -52,6 +52,7 @@ def open_undo_log(
         started=time.time(),
         sharing=None if is_only_copy else _find_sharing(launch, machine, is_restart=is_restart),
         appended=appended,
+        outputs=(os.fstat(1).st_ino, os.fstat(2).st_ino),
     )
     log = UndoLog(config)
     try:

@@ -179,7 +179,7 @@ class RunningScript:
         may_train_alone = self._launch.machines == 1 or self.config.may_train_alone
         resume = self._continuation.prepare(self.machine, seed, is_alone=may_train_alone and self.briefing.is_alone)
         appended = str(self._continuation.open_appended(seed, self.machine)) if self.config.machines > 1 else ""
-        return replace(settings, resume=resume if may_train_alone else None), appended
+        return replace(settings, resume=resume) if may_train_alone else replace(settings, journal=resume), appended
 
     @property
     def is_rewound(self) -> bool:

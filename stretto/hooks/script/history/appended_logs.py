@@ -1,4 +1,6 @@
-"""Gives the logs of a restarted script that shares its steps each line once. TensorBoard's event files count as logs.
+"""Gives the logs of a restarted script that shares its steps each line once.
+
+TensorBoard's event files count as logs, and so does one to which a shell script appends the script's output.
 
 1. What it has appended before its first sync point is cut off again, if the log is from an earlier start of the run.
 2. While it catches up, such a log gets only the lines of the steps that it lacks.
@@ -18,6 +20,7 @@ import fcntl
 import io
 import os
 import stat
+import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -31,6 +34,7 @@ from ...files.appended import AppendedPieces, Piece, open_unnoticed
 from ...files.config import CACHES, TRACKERS, UndoConfig
 from ...files.guard import guard_for
 from ...files.logs import LogEnd, has_events, is_named_like_log, name_as_stale
+from ...files.redirections import Redirection, Redirections
 from ...intercept import points
 from ...intercept.patch import Function, replace_raw_write
 from ...shared.features import Feature
@@ -49,6 +53,9 @@ class AppendedLogs:
     """The logs of one rank. Without a ``config`` that has a folder for their notes, it follows none.
 
     ``is_catching_up`` tells whether the script is between its first sync point and its arrival.
+
+    Attributes:
+        needs_all_output: whether a shell script takes the output, and has none of it from an earlier start.
     """
 
     def __init__(self, config: UndoConfig | None, machine: int, is_catching_up: Callable[[], bool]) -> None:
@@ -69,11 +76,26 @@ class AppendedLogs:
         self._found: dict[Path, _Found | None] = {}
         """How this start has found each log, and each folder of events; None unless an earlier one has written it."""
         self._repeated: dict[Path, LogEnd] = {}
+        self._redirections: list[Redirection] = []
+        self._piped_ends: dict[Path, int] = {}
+        """The sizes that logs have once ``tee`` has written all."""
+        self.needs_all_output = False
 
     def install(self) -> None:
         if self._is_needed:
             points.OPEN.set(Feature.LOGS, self._open)
             points.ADD_EVENT.set(Feature.LOGS, self._add_event)
+            self._follow_output()
+
+    def _follow_output(self) -> None:
+        self._redirections = [one for one in Redirections(self._config.outputs).find() if one.appends]
+        for one in self._redirections:
+            file = sys.stdout if one.descriptor == 1 else sys.stderr
+            with suppress(AttributeError, OSError):  # (the script has replaced it)
+                self._follow(file, one.path, self._append if one.tee is None else self._pipe)
+        with suppress(OSError):
+            is_taken = os.fstat(1).st_ino not in self._config.outputs and not os.isatty(1)
+            self.needs_all_output = is_taken and all(one.descriptor != 1 for one in self._redirections)
 
     # The script's writes
 
@@ -87,12 +109,15 @@ class AppendedLogs:
             return file
         descriptor = file.fileno()
         fcntl.fcntl(descriptor, fcntl.F_SETFL, fcntl.fcntl(descriptor, fcntl.F_GETFL) | os.O_APPEND)
-        if self._is_in_output(path):
-            self._names.add(os.path.relpath(path, self._output))
-        self._look_at(path)
-        self._open_files.add(file)
-        replace_raw_write(file, partial(self._append, path, descriptor))
+        self._follow(file, path, self._append)
         return file
+
+    def _follow(self, file: Any, log: Path, append: Function) -> None:
+        replace_raw_write(file, partial(append, log, file.fileno()))
+        if self._is_in_output(log):
+            self._names.add(os.path.relpath(log, self._output))
+        self._look_at(log)
+        self._open_files.add(file)
 
     def _is_in_output(self, path: Path) -> bool:
         return self._output is not None and path.is_relative_to(self._output)
@@ -144,13 +169,29 @@ class AppendedLogs:
         found = self._found.get(log)
         return found is not None and found.step is not None and self._step <= found.step and self._is_catching_up()
 
+    def _drop_repeated(self, log: Path, data: bytes) -> bytes:
+        if not has_events(log) and self._is_repeated(log) and b"Traceback" not in data:
+            return b""
+        return self._repeated[log].add(data) if log in self._repeated else data
+
+    def _pipe(self, log: Path, _: int, write: Callable[[bytes], int], data: bytes) -> int:
+        """If the bytes do not arrive where they are expected, their note has no effect."""
+        new = bytes(data)
+        start = 0
+        with suppress(Exception):  # (as below)
+            new = self._drop_repeated(log, new)
+            start = max(_measure(log), self._piped_ends.get(log, 0))
+        if count := write(new):
+            with suppress(Exception):
+                self._piped_ends[log] = start + count
+                self._note(log, new[:count], start + count)
+        return len(data) - len(new) + count
+
     def _append(self, log: Path, descriptor: int, write: Callable[[bytes], int], data: bytes) -> int:
         new = bytes(data)
         before = None
         with suppress(Exception):  # (Python may flush a file after it has cleared the modules)
-            if not has_events(log) and self._is_repeated(log) and b"Traceback" not in new:
-                return len(data)
-            new = self._repeated[log].add(new) if log in self._repeated else new
+            new = self._drop_repeated(log, new)
             before = os.lseek(descriptor, 0, os.SEEK_END)
         count = write(new)
         with suppress(Exception):
@@ -179,6 +220,9 @@ class AppendedLogs:
         for file in [*self._writers, *self._open_files]:
             with suppress(ValueError, RuntimeError, OSError, AttributeError, TypeError):  # (it is closed, or in use)
                 file.flush()
+        for one in self._redirections if self._piped_ends else ():
+            one.wait()
+        self._piped_ends.clear()
 
     # The steps and the sync points
 
