@@ -17,7 +17,7 @@ _SHEBANG: Final = re.compile(rb"#!.*\b(ba|da|k|z)?sh\b")
 _COMMENT: Final = re.compile(r"(?m)(^|\s)#.*")
 _WORD: Final = r"""(?:"(?:\$\([^)]*\)|[^"])*"|'[^']*'|\$\([^)]*\)|[^\s;&|<>()"'])+"""
 _STATEMENT: Final = re.compile(
-    rf"(?:>>\s*|\btee\s+(?:-\w*a\w*|--append)\s+)(?P<log>{_WORD})"
+    rf"(?:>>\s*|\btee\s+-[-\w]*a\w*\s+)(?P<log>{_WORD})"
     rf"|\bcd\s+(?P<folder>{_WORD})"
     rf"|(?<![^\s;])(?P<name>\w+)=(?P<value>{_WORD})"
 )
