@@ -37,11 +37,31 @@ from stretto.hooks.loss.rules import Operation, label_result
 from stretto.hooks.shared.errors import UsageError
 from stretto.hooks.shared.reasons import Cause
 
+UNCOMPARED = ("CTC", "in place", "reentrant checkpoint", "tokens counted in Python")
+"""A recording of these cannot be repeated with fewer samples."""
+
+
+def assert_sliced_only_on_request(script):
+    """Then the gradients are right, but nothing has shown that."""
+    machine = Machine(script, 0)
+    assert machine.recipe.loss_obstacle and set(machine.slices) == {None} and machine.deviation is None
+    assert_sliced_exactly(script, has_claim=False, allows_short=True)
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", KEPT)
 def test_slices_keep_a_loss_that_adds_up_over_samples(name):
-    assert_sliced_exactly(Script(KEPT[name]))
+    (assert_sliced_only_on_request if name in UNCOMPARED else assert_sliced_exactly)(Script(KEPT[name]))
+
+
+@pytest.mark.slow
+def test_a_model_that_combines_samples_where_no_trace_sees_it_gets_whole_batches():
+    class Centered(nn.Linear):
+        def forward(self, x):
+            return super().forward(torch.from_numpy(x.numpy() - x.numpy().mean(0)) + 0 * x)
+
+    machine = Machine(Script(classify, lambda: Centered(6, 6)), 0)
+    assert "do not add up" in machine.recipe.loss_obstacle and set(machine.slices) == {None}
 
 
 @pytest.mark.slow
@@ -66,10 +86,9 @@ def test_a_schedule_is_not_taken_for_the_size_of_a_slice(factor):
     "loss",
     [
         lambda m, b: (errors(m, b) / len(b.x)).sum(),
-        lambda m, b: m(b.x / (b.x.max().item() + 1)).square().mean(),
         lambda m, b: classify(m, b, reduction="mean" if b.step < 4 else "sum"),
     ],
-    ids=["length beneath the sum", "statistic in Python", "a mean becomes a sum"],
+    ids=["length beneath the sum", "a mean becomes a sum"],
 )
 def test_a_slice_that_may_have_had_a_wrong_gradient_withdraws_the_claim(loss):
     assert Machine(Script(loss), 1).deviation.cause == Cause.INEXACT_SLICES
@@ -120,14 +139,24 @@ def test_a_slice_counts_by_the_samples_that_its_collator_returns_even_if_there_a
 
 @pytest.mark.slow
 @pytest.mark.parametrize("collate", [mix_up, center, Flipped])
-def test_a_collator_that_combines_samples_gets_slices_but_no_claim(collate):
+def test_a_collator_that_combines_samples_gets_slices_only_on_request_and_no_claim(collate):
     machine = Machine(Script(classify, collate_fn=collate), 0)
+    assert machine.recipe.loss_obstacle and set(machine.slices) == {None}
+    machine = Machine(Script(classify, collate_fn=collate), 0, allows_short=True)
     assert machine.slices[2] and "collate_fn combines" in machine.deviation.details[0]
 
 
 @pytest.mark.slow
 def test_a_collator_that_masks_and_sorts_keeps_the_claim():
-    assert_sliced_exactly(Script(classify, collate_fn=hide_and_sort))
+    def collate(samples):
+        return {name: x for name, x in hide_and_sort(samples).items() if name != "boxes"}
+
+    assert_sliced_exactly(Script(classify, collate_fn=collate))
+
+
+@pytest.mark.slow
+def test_a_batch_with_a_tensor_for_each_sample_cannot_be_compared():
+    assert_sliced_only_on_request(Script(classify, collate_fn=hide_and_sort))
 
 
 def test_only_the_first_machine_gets_one_more_whole_batch():
@@ -142,11 +171,12 @@ def test_a_hard_coded_batch_size_that_fits_the_slice_too_gets_whole_batches_and_
 
 
 def test_a_view_that_has_the_size_of_the_whole_batch_by_chance_keeps_the_claim():
-    def loss(m, b):
-        outputs = m(b.x)
-        return outputs.view(len(b.x), -1).square().mean() + outputs.view(2 * len(b.x), -1).logsumexp(1).mean()
+    class Views(nn.Linear):
+        def forward(self, x):
+            outputs = super().forward(x)
+            return outputs.view(len(x), -1).square().mean() + outputs.view(2 * len(x), -1).logsumexp(1).mean()
 
-    assert_sliced_exactly(Script(loss, batch=6))
+    assert_sliced_exactly(Script(lambda m, b: m(b.x), lambda: Views(6, 6), batch=6))
 
 
 @pytest.mark.slow
@@ -164,16 +194,19 @@ def test_a_mean_that_includes_padding_gets_no_claim():
     assert "includes padding" in (machine.recipe.loss_obstacle or machine.deviation.details[0])
 
 
-def test_samples_that_pass_through_python_get_slices_but_no_claim():
-    machine = Machine(Script(lambda m, b: m(torch.tensor(b.x.tolist())).square().mean()), 0)
-    assert machine.recipe.is_mean and "Python or NumPy" in machine.deviation.details[0]
+@pytest.mark.parametrize(
+    "inputs", [lambda x: torch.tensor(x.tolist()), lambda x: x / (x.max().item() + 1)], ids=["samples", "a statistic"]
+)
+def test_values_that_the_loop_passes_through_python_get_whole_batches(inputs):
+    machine = Machine(Script(lambda m, b: m(inputs(b.x)).square().mean()), 0)
+    assert machine.recipe.loss_obstacle and set(machine.slices) == {None}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", PACKED)
-def test_packed_sequences_get_slices_but_no_claim(name):
+def test_slices_keep_packed_sequences(name):
     script = Script(PACKED[name], lambda: nn.LSTM(6, 4, bidirectional=True), collate_fn=longest_first)
-    assert_sliced_exactly(script, has_claim=False)
+    (assert_sliced_only_on_request if "CRF" in name else assert_sliced_exactly)(script)
 
 
 def test_the_rule_for_cudnn_combines_only_the_steps_of_one_packed_sequence():
@@ -194,9 +227,14 @@ def test_a_loop_that_skips_small_batches_is_stopped():
         Machine(Script(lambda m, b: classify(m, b) if len(b.x) == BATCH else [], steps=9), 0)
 
 
-def test_padding_that_follows_the_slice_gets_no_claim():
-    machine = Machine(Script(lambda m, b: errors(m, b)[-1].mean(), collate_fn=pad), 0)
-    assert machine.recipe.is_mean and "less padding" in machine.deviation.details[0]
+def test_padding_that_follows_the_slice_and_changes_the_gradient_gets_whole_batches():
+    machine = Machine(Script(lambda m, b: errors(m, b)[-1].mean(), collate_fn=pad, batch=4), 0)
+    assert "do not add up" in machine.recipe.loss_obstacle and set(machine.slices) == {None}
+
+
+def test_padding_that_the_model_ignores_keeps_the_claim():
+    script = Script(lambda m, b: m(b.x).sum(0).square().mean(), lambda: nn.Linear(6, 6, False), collate_fn=pad, batch=4)
+    assert_sliced_exactly(script)
 
 
 @pytest.mark.parametrize(("batch", "slices"), [(31, 1), (50, 3)])

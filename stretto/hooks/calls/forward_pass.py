@@ -6,11 +6,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from numbers import Integral, Real
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor, nn
 
+from ..intercept.patch import assigned
 from ..shared.generator_states import GeneratorStates
 from .call import RecordedCall
 from .module_state import ModuleState, keeping_attributes
@@ -84,7 +85,13 @@ class Statement:
 
 
 class ForwardPass:
-    """Those of the ``statements`` on which the loss depends. ``shapes`` are those of the recorded batch."""
+    """Those of the ``statements`` on which the loss depends. ``shapes`` are those of the recorded batch.
+
+    Attributes:
+        is_repeating: whether any is being repeated.
+    """
+
+    is_repeating: ClassVar[bool] = False
 
     def __init__(self, shapes: Sequence[Sequence[int]], statements: Sequence[Statement], loss: Variable) -> None:
         self._shapes = shapes
@@ -126,7 +133,7 @@ class ForwardPass:
         """Surround :meth:`run` and its backward pass with it. The modules and the generators then stay as they are."""
         generators = GeneratorStates()
         try:
-            with keeping_attributes(self.modules):
+            with keeping_attributes(self.modules), assigned(ForwardPass, "is_repeating", True):
                 yield
         finally:
             generators.restore()

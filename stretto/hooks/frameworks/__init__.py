@@ -12,6 +12,7 @@ from .accelerate import AccelerateAdapter
 from .context import AdapterContext
 from .dry_run import prevent_writes
 from .foreign_optimizers import ForeignOptimizers
+from .keras_layers import KerasLayers
 from .keras_logs import KerasLogs
 from .lightning.adapter import LightningAdapter
 from .optuna import OptunaAdapter
@@ -30,5 +31,6 @@ def install(rank: Rank, data: RankData, settings: Settings, say: Callable[[str],
     when_imported("fastai.optimizer", fall_back(optimizers.patch_fastai, say))
     when_imported("keras.optimizers", fall_back(optimizers.patch_keras, say))
     when_imported("keras.callbacks", fall_back(KerasLogs(data.controller, rank.leader).patch, say))
+    when_imported("keras.src.backend.torch.layer", fall_back(KerasLayers().patch, say))
     if settings.is_dry_run:
         prevent_writes(context)

@@ -69,6 +69,7 @@ BACKWARD = Backward(
         Feature.RANK,
     ],
 )
+MICRO_BATCH = Event(order=[Feature.LOSS_WEIGHTS])  # Trainer is about to compute one that it has drawn earlier.
 BACKWARD_END = Event(order=[Feature.FIRST_STEPS, Feature.TURN_TAKING])  # RANK fires it before the all-reduce.
 # REPLAY skips these in a skipped step, and TURN_TAKING in one without an update. MICRO_BATCHES first all-reduces its
 # sum. RANK notes the unscaled loss, checks what is clipped, and counts a step that the scaler skips.

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch import Tensor
 
+from ..data.sources import Source
 from ..filling.rows import Fill
 from .labels import NONE, label_samples, uniform
 
@@ -44,11 +45,16 @@ class Batches:
     """The forms of the recent batches. ``thread`` has drawn the latest one."""
 
     def __init__(self) -> None:
-        self._by_source: dict[object, Batch] = {}
+        self._by_source: dict[Source, Batch] = {}
         self._by_fraction: dict[float | None, Batch] = {}
         self.thread: int | None = None
 
-    def add(self, source: object, content: Any, fill: Fill, sliced: float | None) -> Batch:
+    @property
+    def sources(self) -> list[Source]:
+        """Those of them that train."""
+        return [source for source in self._by_source if source.trains]
+
+    def add(self, source: Source, content: Any, fill: Fill, sliced: float | None) -> Batch:
         batch = _measure(content, Batch(fill.size, fill.size, sliced), self._by_source.get(source))
         batch = batch._replace(indices=fill.own, samples=batch.samples * fill.own // fill.size)
         self._by_source[source] = batch

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import partial
 from threading import get_ident
 from typing import Any
 
@@ -15,6 +16,7 @@ from ..data.lazy_batches import LazyBatch
 from ..data.passes import Pass
 from ..data.rank_data import RankData
 from ..data.slices import LossVerdict
+from ..data.sources import Source
 from ..filling.rows import Fill
 from ..intercept import points
 from ..intercept.patch import Function, assigned
@@ -64,10 +66,13 @@ class LossCheck:
         self._watcher = Watcher()
         self._thread: int | None = None  # The one that has created the optimizer.
         self._ordinal = 0
+        self._drawn: dict[int, Callable[[], None]] = {}
+        """What begins the recording of each batch of a tested step, by its ``id``."""
         self._schedule = Schedule()
         self._needs_whole_batch = False
         self._announced = ""
         self._is_paused = False
+        self._has_sliced = False
         self._publish()
 
     def install(self, unscale: Callable[[object], object]) -> None:
@@ -80,6 +85,7 @@ class LossCheck:
 
         points.NEW_OPTIMIZER.set(Feature.LOSS_WEIGHTS, self.on_optimizer)
         points.BATCH.set(Feature.LOSS_WEIGHTS, self.on_batch)
+        points.MICRO_BATCH.set(Feature.LOSS_WEIGHTS, self._on_micro_batch)
         points.BACKWARD.set(Feature.LOSS_WEIGHTS, backward)
         points.STEP_END.set(Feature.LOSS_WEIGHTS, self.on_step)
         os.register_at_fork(after_in_child=self.after_fork)
@@ -102,6 +108,7 @@ class LossCheck:
         if self._findings.is_complete:
             self._end_test()
             self._findings = Findings()
+            self._has_sliced = False
             self._schedule.request()
         if isinstance(optimizer, LBFGS):
             self._findings.obstacle = "L-BFGS decides by the value of the loss"
@@ -122,7 +129,7 @@ class LossCheck:
 
     @property
     def _obstacle(self) -> str:
-        return self._findings.obstacle or (self._findings.fill_obstacle if self._is_filled else "")
+        return self._loop.find_obstacle(self._findings)
 
     def paused(self) -> AbstractContextManager[None]:
         """Inside, the script computes nothing. A test that is due goes on afterward."""
@@ -156,11 +163,12 @@ class LossCheck:
 
     def _follow_batch(self, current: Pass, content: object, fill: Fill) -> None:
         batch = self._batches.add(current.source, content, fill, self._slices.latest)
+        self._has_sliced |= batch.sliced is not None
         is_in_loop = get_ident() == self._thread
         if not is_in_loop:
             self._findings.fill_obstacle = "another thread draws its batches"
-        if batch.sliced and not batch.is_padded:
-            self._test_collator(current)
+        if batch.sliced and (mixing := self._find_mixing(current.source)):
+            self._weighing.doubt(mixing)
         if self._is_filled:
             self._plan_whole_test(current, batch)
         else:
@@ -173,10 +181,21 @@ class LossCheck:
         if (trace := self._watcher.trace) is not None:
             with without_modes():
                 trace.add_batch(label_batch(content, batch), batch.samples, fill.own)
-            is_own_loop = is_in_loop and not self._controller.training.is_run_by_trainer
-            if batch.sliced is None and is_own_loop and self._can_test(trace, batch):
-                samples = min(batch.samples, fill.own)
-                self._loop.test.begin_batch(trace, current, content, samples, may_fill=self._loop.is_plain())
+            if is_in_loop and self._can_test(trace, batch):
+                self._record(trace, current, content, batch)
+
+    def _record(self, trace: Trace, current: Pass, content: object, batch: Batch) -> None:
+        is_plain = self._loop.is_plain()
+        if batch.sliced is None or not is_plain:
+            samples = min(batch.samples, batch.indices)
+            begin = partial(self._loop.test.begin_batch, may_fill=is_plain, is_whole=batch.sliced is None)
+            self._drawn[id(content)] = partial(begin, trace, current, content, samples)
+            self._drawn[id(content)]()
+
+    def _on_micro_batch(self, content: object) -> None:
+        """``Trainer`` draws all micro-batches of a step before it computes one."""
+        if len(self._drawn) > 1 and id(content) in self._drawn and self._watcher.trace is not None:
+            self._drawn[id(content)]()
 
     def _plan_whole_test(self, current: Pass, batch: Batch) -> None:
         if self._obstacle and self._findings.is_complete:
@@ -206,11 +225,10 @@ class LossCheck:
             self._findings.is_complete = True
             self._publish()
 
-    def _test_collator(self, current: Pass) -> None:
-        """The trace begins behind it. Mixup within slices is still closer to the script than divided epochs are."""
-        with without_modes():
-            if self._controller.training.deviation is None and (doubt := self._collators.test_once(current.source)):
-                self._weighing.doubt(doubt)
+    def _find_mixing(self, source: Source) -> str:
+        """The trace and the comparison begin behind the collator."""
+        with self._untimed(), without_modes():
+            return self._collators.find_mixing(source)
 
     @property
     def _may_get_slices(self) -> bool:
@@ -223,6 +241,7 @@ class LossCheck:
         self._ordinal = 0
 
     def on_step(self) -> None:
+        self._drawn.clear()
         if self._is_paused:
             return
         self._short.on_step()
@@ -259,6 +278,7 @@ class LossCheck:
             if tested is not None and isinstance(loss, Tensor):
                 with self._untimed(), unrecorded, without_dispatch_modes():
                     self._loop.test.examine(self._findings, loss, tested, self._ordinal_of_loss)
+            self._weighing.end_pass()
             self._loop.check_pass(self._findings, self._schedule, self._weighing.doubt)
         self._ordinal += 1
         has_failed = self._obstacle if self._findings.is_complete else self._findings.obstacle
@@ -277,7 +297,6 @@ class LossCheck:
         """Weigh a loss. Return its reference if it has just passed a test."""
         ordinal = self._ordinal_of_loss
         tested = None
-        self._weighing.is_compared = self._loop.is_plain()
         if self._needs_whole_batch and batch.sliced is None and not self.is_watching:
             self._loop.check_compiled(self._findings)
         self._short.on_backward(batch)
@@ -339,7 +358,7 @@ class LossCheck:
 
     def _announce_obstacle(self) -> None:
         """The run itself names one that the first test has found."""
-        if self._findings.has_filled:
+        if self._findings.has_filled or (self._has_sliced and not self._is_filled):
             self._weighing.doubt(self._obstacle)
         if self._controller.syncs.has_synced and (self._is_filled or not self._is_forced):
             self._weighing.say_once(f"From now on, the batches stay whole, because {self._obstacle}.")
@@ -352,6 +371,7 @@ class LossCheck:
         if self._watcher.trace is not None:
             with without_modes(), unrecorded:
                 self._loop.end_test(self._watcher.trace, self._findings)
+                self._test_collators()
         if self._obstacle and self._obstacle != self._announced:
             self._announced = self._obstacle
             self._announce_obstacle()
@@ -364,11 +384,16 @@ class LossCheck:
         self._shortcuts.end(LOSS_TEST)
         self._publish()
 
+    def _test_collators(self) -> None:
+        """The slices that the user has asked for are cut anyway."""
+        for source in () if self._loop.allows_short or self._obstacle else self._batches.sources:
+            self._findings.fill_obstacle = self._findings.fill_obstacle or self._find_mixing(source)
+
     def _publish(self) -> None:
         found = self._findings
         keeps_loss = found.has_samples and not found.obstacle
         is_filled = self._is_filled
-        is_allowed = keeps_loss and not self._obstacle if is_filled else keeps_loss or self._is_forced
+        is_allowed = (keeps_loss and not self._obstacle) or (self._is_forced and not is_filled)
         is_waiting = self._needs_whole_batch or (
             is_filled and (self._schedule.awaits_formula or self._schedule.holds_slices)
         )

@@ -144,7 +144,7 @@ class GradientComparison:
 
     def time_slice(self, trial: TrialSlices, layout: Layout) -> tuple[float, ...]:
         """Return the seconds of the batch and of its first slice. Call it after :meth:`compare`."""
-        size = sum(own for own, _ in trial.slices)
+        size = trial.samples
         own, short = trial.slices[0]
         passes = [(trial.whole, None), (fill_up(layout, own, size, short), Fill(own, size))]
         return tuple(min(self._time_pass(batch, fill) for _ in range(_TIMED_PASSES)) for batch, fill in passes)
@@ -171,7 +171,7 @@ class GradientComparison:
         self, trial: TrialSlices, layout: Layout | None, learned: dict[Reference, Reference], scale: float
     ) -> list[_Sketches]:
         """Return their summands in the all-reduce."""
-        size = sum(own for own, _ in trial.slices)
+        size = trial.samples
         found = []
         for own, short in trial.slices:
             fill = Fill(own, size)

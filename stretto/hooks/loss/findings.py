@@ -14,7 +14,7 @@ class Findings:
 
     Attributes:
         obstacle: why slices would change a loss; empty if nothing was found.
-        fill_obstacle: why a plain loop's slices cannot be filled, or have failed their comparison.
+        fill_obstacle: why slices have passed no comparison, or why those of a plain loop cannot be filled.
         ignores_padding: whether slices with less padding than their batch have passed one.
         older_tensors: those from before their step on which the losses of the present test depend.
         is_complete: whether the first test has ended.
@@ -30,7 +30,6 @@ class Findings:
         self.has_samples = False
         self.has_batch_norm = False
         self.pass_seconds: dict[int, tuple[float, ...]] = {}
-        self.has_python_data = False
         self.has_python_data_in_loop = False
         self.fill_obstacle = ""
         self.has_filled = False
@@ -90,7 +89,6 @@ class Findings:
         if is_unlabeled or (found is not None and sum(not term.is_penalty for term in found[1]) >= len(reductions)):
             return None
         self.has_samples |= bool(reductions)
-        self.has_python_data |= any(term.node.metadata[MARK].is_from_python for term in reductions)
         self.has_python_data_in_loop |= any(term.node.metadata[MARK].is_from_loop for term in reductions)
         known[formula] = Reference(terms, samples)
         return known[formula]

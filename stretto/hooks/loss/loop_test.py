@@ -1,4 +1,4 @@
-"""What a test of the loss adds for a plain loop: it finds the rows, records the calls, and compares gradients."""
+"""What a test of the loss adds to its trace: it finds the rows, records the calls, and compares gradients."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from ..shared.torch_internals import without_modes
 from ..shared.unrecorded import unrecorded
 from .comparison import INNER_SUM, GradientComparison, MismatchError
 from .findings import Findings
-from .row_search import RowSearch
+from .row_search import DRAWS_AHEAD, NO_ROWS, RowSearch
 from .trace import Trace
 from .trial_slices import TrialSlices, collate_slices, take_rows
 from .weights import Reference
@@ -33,16 +33,19 @@ from .weights import Reference
 # A loss that has passed a comparison gets another only while all of them have taken less than one of these.
 _PART_OF_TIME: Final = 0.005
 _FREE_SECONDS: Final = 1.0
+_LEAST_IN_SLICE: Final = 4
+"""A smaller slice of a compared loss is not cut again, since a model may fail on a single sample."""
 _PYTHON_DATA: Final = "values of the batch pass through Python or NumPy"
 
 
-class _WholeBatch(NamedTuple):
-    """A copy of the script's batch on the host. The loop may change its own."""
+class _KeptBatch(NamedTuple):
+    """A copy of the script's batch on the host. The loop may change its own. A framework's may be a slice."""
 
     of_pass: Pass
     content: Any
     samples: int
     devices: list[torch.device | None]
+    is_whole: bool
 
 
 class LoopTest:
@@ -59,7 +62,8 @@ class LoopTest:
         self._search: RowSearch | None = None
         self._recording: Recording | None = None
         self._closed: Recording | None = None
-        self._batch: _WholeBatch | None = None
+        self._batch: _KeptBatch | None = None
+        self._may_fill = False
         self._updates = self._updates_before_pass = 0  # Since the batch.
         self._steps: dict[int, int] = {}  # That of each trained batch of the present test, by its number.
         self._batches = 0
@@ -74,23 +78,27 @@ class LoopTest:
         """Whether the present test has seen backward passes for two batches of one step."""
         return len(set(self._steps.values())) < len(self._steps)
 
-    def begin_batch(self, trace: Trace, current: Pass, content: Any, samples: int, *, may_fill: bool) -> None:
-        """Call it for each whole batch that the trace has labeled."""
+    def begin_batch(
+        self, trace: Trace, current: Pass, content: Any, samples: int, *, may_fill: bool, is_whole: bool
+    ) -> None:
+        """Call it for each batch that the trace has labeled. Only a plain loop ``may_fill`` its slices."""
         self.end_batch()
         points.BEFORE_UPDATE.set(Feature.RECORDING, self._before_update)
         points.BEFORE_CLOSURE.set(Feature.RECORDING, self._before_closure)
         points.AFTER_SYNC.set(Feature.RECORDING, self._resume)
         with without_modes():
             inputs = list_inputs(content)
-            if may_fill:
-                self._search = self._search or RowSearch(trace, self._filling)
-                trace.observe = self._search.on_operation
-                self._filling.install()
-                self._filling.observe = self._search.on_module
-                self._search.on_batch(current.source, content, samples)
+            self._may_fill = may_fill
+            self._search = self._search or RowSearch(trace, self._filling)
+            trace.observe = self._search.on_operation
+            self._filling.install()
+            self._filling.observe = self._search.on_module
+            self._search.on_batch(current.source, content, samples)
+            layout = self._filling.layout.batches[current.source]
+            if is_whole or _has_only_rows(layout, content):
                 with suppress(Exception):  # (a container of the script may refuse to be copied)
                     kept = map_leaves(lambda x: x.to("cpu", copy=True) if isinstance(x, Tensor) else x, content)
-                    self._batch = _WholeBatch(current, kept, samples, list_devices(inputs))
+                    self._batch = _KeptBatch(current, kept, samples, list_devices(inputs), is_whole)
         self._recording = Recording(inputs, lambda: self._filling.is_loading and self._batches in self._steps)
         self._batches += 1
         self._updates = 0
@@ -107,7 +115,7 @@ class LoopTest:
 
     def end(self, findings: Findings) -> None:
         self.end_batch()
-        if self._search is not None:
+        if self._search is not None and self._may_fill:
             findings.fill_obstacle = findings.fill_obstacle or self._search.obstacle
         self._search = self._filling.observe = None
         self._steps = {}
@@ -155,19 +163,18 @@ class LoopTest:
         if self._recording is None:  # A test of a slice. A takeover checks whether the earlier calls still fit.
             return
         self.forward = None
-        if self._search is not None:
+        if self._search is not None and self._may_fill:
             inner_sum = INNER_SUM if reference.may_have_inner_sum else ""
             findings.fill_obstacle = findings.fill_obstacle or self._search.obstacle or inner_sum
             self._filling.has_masks |= reference.may_have_masks
         begun = time.monotonic()
         try:
             forward = self._recording.find_pass(loss)
-            self.forward = forward if forward.uses_batch and not ordinal else None
+            self.forward = forward if self._may_fill and forward.uses_batch and not ordinal else None
             findings.note_python_numbers(reference, forward.python_numbers)
             findings.older_tensors += [x for x in forward.older_tensors if not x.requires_grad]
-            is_cheap = self._seconds < max(_FREE_SECONDS, _PART_OF_TIME * (begun - self._begun))
-            is_due = reference.unchecked or (is_cheap and not self.accumulates)
-            if self._batch is not None and (is_due or findings.has_python_data_in_loop):
+            is_needed = reference.unchecked or findings.has_python_data_in_loop
+            if self._batch is not None and (is_needed or self._may_compare_again(self._batch)):
                 self._compare(findings, forward, loss, ordinal, self._batch)
                 reference.unchecked = ""
         except MismatchError as error:
@@ -180,16 +187,23 @@ class LoopTest:
                 reference.unchecked = f"its gradients could not be checked: {cause}"
         self._seconds += time.monotonic() - begun
 
-    def _compare(
-        self, findings: Findings, forward: ForwardPass, loss: Tensor, ordinal: int, batch: _WholeBatch
-    ) -> None:
+    def _may_compare_again(self, batch: _KeptBatch) -> bool:
+        is_cheap = self._seconds < max(_FREE_SECONDS, _PART_OF_TIME * (time.monotonic() - self._begun))
+        return is_cheap and not self.accumulates and (batch.is_whole or batch.samples >= _LEAST_IN_SLICE)
+
+    def _compare(self, findings: Findings, forward: ForwardPass, loss: Tensor, ordinal: int, batch: _KeptBatch) -> None:
+        assert self._search is not None
         layout = self._filling.layout.batches[batch.of_pass.source]
         if self._updates > self._updates_before_pass:
             raise RepeatError("its optimizer steps inside the backward pass")
         if findings.has_python_data_in_loop:
             raise RepeatError(_PYTHON_DATA)
-        if not has_rows(layout) or (findings.fill_obstacle and not self._allows_short):
+        if findings.fill_obstacle and not self._allows_short:
             raise RepeatError(findings.fill_obstacle)
+        if not has_rows(layout):
+            raise RepeatError(NO_ROWS)
+        if self._search.has_earlier_inputs and not self._may_fill:  # (the comparison would not cut those)
+            raise RepeatError(DRAWS_AHEAD)
 
         match = partial(findings.match, ordinal=ordinal)
         comparison = GradientComparison(forward, loss, batch.devices, self._filling, match)
@@ -197,30 +211,34 @@ class LoopTest:
             trial = take_rows(batch.content, layout, batch.samples)
             collated = self._collate_anew(batch, layout)
             has_other_sizes = collated is not None and collated.has_other_shapes(layout)
-            if collated is not None and collated.has_other_numbers(layout):
+            if self._may_fill and collated is not None and collated.has_other_numbers(layout):
                 raise MismatchError("its collate_fn returns a number that depends on the size of the batch")
             trial = collated if collated and has_other_sizes else trial
-            fills = not findings.fill_obstacle
+            fills = self._may_fill and not findings.fill_obstacle
             try:
                 comparison.compare(trial, layout if fills else None, may_resize=has_other_sizes)
                 if fills and not self._allows_short and ordinal not in findings.pass_seconds:
                     findings.pass_seconds[ordinal] = comparison.time_slice(trial, layout)
             except MismatchError as error:
-                if findings.fill_obstacle or not self._allows_short:
+                if not (fills and self._allows_short):
                     raise
                 findings.fill_obstacle = str(error)
                 comparison.compare(trial, None, may_resize=True)
             findings.ignores_padding |= has_other_sizes
 
-    def _collate_anew(self, batch: _WholeBatch, layout: Layout) -> TrialSlices | None:
+    def _collate_anew(self, batch: _KeptBatch, layout: Layout) -> TrialSlices | None:
         """Return the slices that the script's collator makes. They may have less padding than rows of the batch."""
         loader = batch.of_pass.find_loader()
-        is_complete = batch.samples == self._data.slices.count_indices(batch.of_pass)
+        is_complete = batch.is_whole and batch.samples == self._data.slices.count_indices(batch.of_pass)
         if loader is not None and loader.collate_fn is not default_collate and is_complete:
             with suppress(Exception), without_modes():  # (it may need the GPU)
                 found: TrialSlices | None = self._data.load_whole_batch(batch.of_pass, collate=collate_slices)
-                if found is not None and fits(layout, found.whole, batch.samples):
+                if found is not None and found.samples == batch.samples and fits(layout, found.whole, batch.samples):
                     return found
-        if len(list_tensors([x for _, x in list_rows(layout, batch.content)])) < len(list_tensors(batch.content)):
+        if not _has_only_rows(layout, batch.content):
             raise MismatchError("a tensor of its batch has no row for each sample")
         return None
+
+
+def _has_only_rows(layout: Layout, batch: Any) -> bool:
+    return len(list_tensors([x for _, x in list_rows(layout, batch)])) == len(list_tensors(batch))

@@ -55,15 +55,20 @@ class PlainLoop:
         self._gather = gather
         self._tests_next_epoch = False
         self._misfits: set[str] = set()
-        self._allows_short = allows_short
+        self.allows_short = allows_short
         self.is_plain = is_plain
         self.filling = Filling(values or WholeValues())
         self.test = LoopTest(data, self.filling, allows_short=allows_short)
 
     def is_filled(self, findings: Findings) -> bool:
         """Return whether this training gets no short slices. It never changes from filled ones to those."""
-        is_short = self._allows_short and (findings.fill_obstacle or findings.obstacle) and not findings.has_filled
+        is_short = self.allows_short and (findings.fill_obstacle or findings.obstacle) and not findings.has_filled
         return self.is_plain() and not is_short
+
+    def find_obstacle(self, findings: Findings) -> str:
+        """Return why its batches must stay whole. Short slices that the user has asked for need no comparison."""
+        is_strict = self.is_filled(findings) or not self.allows_short
+        return findings.obstacle or (findings.fill_obstacle if is_strict else "")
 
     def list_fills(self) -> dict[Any, Callable[[int, int, Any], Any]]:
         return {source: partial(fill_up, layout) for source, layout in self.filling.layout.batches.items()}
@@ -144,7 +149,7 @@ class PlainLoop:
         findings.fills_table |= trace.longest_table >= samples
         if tables or findings.fills_table:
             findings.note_table()
-        if self.is_plain() and not self._allows_short:
+        if not self.allows_short:
             findings.fill_obstacle = findings.fill_obstacle or findings.unchecked
 
     def _watch_replay(self) -> None:

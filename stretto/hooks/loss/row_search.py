@@ -26,7 +26,8 @@ from .rules import Operation
 from .trace import Trace, is_dense
 
 _MOST_GUARDS: Final = 4
-_DRAWS_AHEAD: Final = "its loop draws batches ahead, or from several loaders"
+DRAWS_AHEAD: Final = "its loop draws batches ahead, or from several loaders"
+NO_ROWS: Final = "its batches have no row for each sample"
 _Place = Literal["batch", "arguments", "outputs"]
 
 
@@ -43,6 +44,7 @@ class RowSearch:
 
     Attributes:
         obstacle: why the loop's batches cannot be filled, as a clause; empty if nothing was found.
+        has_earlier_inputs: whether a model has got samples of another batch since the latest one.
     """
 
     def __init__(self, trace: Trace, filling: Filling) -> None:
@@ -66,6 +68,7 @@ class RowSearch:
         self._trained: int | None = None  # That of its latest backward pass.
         self._may_guess = False
         self.obstacle = ""
+        self.has_earlier_inputs = False
 
     def _refuse(self, obstacle: str) -> None:
         self.obstacle = self.obstacle or obstacle
@@ -79,10 +82,11 @@ class RowSearch:
         self._pending = {}
         self._numbers = []
         self._batches += 1
+        self.has_earlier_inputs = False
         self._is_in_forward = True
         self._layout.batches[source] = layout = self._find_layout(batch, "batch")
         if not has_rows(layout):
-            self._refuse("its batches have no row for each sample")
+            self._refuse(NO_ROWS)
 
     def on_backward(self, loss: object) -> None:
         """Keep what has led here. A guard is a read that each batch has, unlike the print of every hundredth loss."""
@@ -110,7 +114,7 @@ class RowSearch:
     def _check_latest(self, batch: int | None) -> None:
         """A batch that is drawn between a forward pass and its update would be cut and filled for the wrong step."""
         if batch not in (None, self._batches):
-            self._refuse(_DRAWS_AHEAD)
+            self._refuse(DRAWS_AHEAD)
 
     # The calls of a model
 
@@ -139,7 +143,8 @@ class RowSearch:
 
     def _check_call(self, inputs: list[Tensor]) -> None:
         if any(x.untyped_storage() not in self._latest for x in inputs):
-            self._refuse(_DRAWS_AHEAD)
+            self.has_earlier_inputs = True
+            self._refuse(DRAWS_AHEAD)
         if has_saving_hooks() or is_in_custom_function():
             self._refuse("it checkpoints activations outside its model")
 

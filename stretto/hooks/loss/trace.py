@@ -35,8 +35,8 @@ class Mark:
         is_selected: whether a mask has chosen those elements.
         has_statistic: whether it takes a value without a gradient that depends on the samples.
         has_count: whether its last operand is a sum over the samples, without a gradient.
-        is_from_python: whether values of the batch may have come through Python, where no trace sees them.
-        is_from_loop: whether that was outside the model, so that a recording has them as constants.
+        is_from_loop: whether the loop may have passed values of the batch through Python. A recording has those as
+            constants.
         is_in_model: whether the operation was inside the call of a module with parameters.
     """
 
@@ -45,7 +45,6 @@ class Mark:
     is_selected: bool = False
     has_statistic: bool = False
     has_count: bool = False
-    is_from_python: bool = False
     is_from_loop: bool = False
     is_in_model: bool = False
 
@@ -69,7 +68,6 @@ class _Record:
     is_selected: bool = False
     is_count: bool = False
     is_from_loop: bool = False
-    is_from_python: bool = False
 
 
 class Trace:
@@ -103,7 +101,6 @@ class Trace:
         self.has_batch_norm = False
         self.divisors: set[tuple[float, int]] = set()
         self.views: set[View] = set()
-        self._has_read_batch = False  # Whether the script has a statistic of this batch in Python.
         self.failure = ""
         self._made = WeakSet[Any]()
         self._unwritten = WeakSet[Any]()  # New memory for samples, which no operation has filled.
@@ -112,7 +109,6 @@ class Trace:
 
     def add_batch(self, tensors: Iterable[tuple[Tensor, Tensor]], rows: int, indices: int) -> None:
         self._rows = rows
-        self._has_read_batch = False
         self.samples = min(rows, indices, DISTINCT)
         self._fewest = min(self._fewest, self.samples)
         dense = [(x, labels) for x, labels in tensors if is_dense(x)]
@@ -159,8 +155,6 @@ class Trace:
         has_samples = any(one.labels is not None for one in sources)
         if call.name == "local_scalar_dense" and sources[0].mixed_by:
             self._note_number(result, is_count=sources[0].is_count)
-            self._has_read_batch |= not (sources[0].is_from_model or isinstance(result, bool))
-        self._has_read_batch |= call.name == "pack_padded_sequence"  # Unpacking pads to the longest sequence.
         if has_samples and call.operation.namespace.strip("_").startswith("c10d") and "gather" in call.name:
             self._note_gathered(call)
         self.has_batch_norm |= call.uses_batch_statistics
@@ -215,9 +209,7 @@ class Trace:
         if is_new and x.dim() and len(x) == self._rows and (self._may_guess or kind in self.new_data):
             self.new_data.add(kind)
             self.label_rows(x)
-            record = self._find(x)
-            record.is_from_python = call.name == "lift_fresh"
-            record.is_from_loop = record.is_from_python and not points.MODULE_CALL.is_running
+            self._find(x).is_from_loop = call.name == "lift_fresh" and not points.MODULE_CALL.is_running
 
     def label_rows(self, x: Tensor, dim: int = 0) -> None:
         """Take each row of a tensor for a part of one sample."""
@@ -242,7 +234,6 @@ class Trace:
             mixed_by,
             self._count_items(call) if mixed_by and not earlier else (),
             is_selected=_selects(call) or any(one.is_selected for one in sources),
-            is_from_python=self._has_read_batch or any(one.is_from_python for one in sources),
             is_from_loop=any(one.is_from_loop for one in sources),
             is_in_model=points.MODULE_CALL.is_running,
             has_statistic=self._has_statistic(call),
@@ -257,7 +248,6 @@ class Trace:
         record.is_data = True
         record.is_from_model |= any(one.requires_grad or self._find(one).is_from_model for one in call.inputs)
         record.is_selected = mark.is_selected
-        record.is_from_python = mark.is_from_python
         record.is_count = is_count
         self._unmarked.append((x, mark))
 

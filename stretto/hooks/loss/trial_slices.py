@@ -18,9 +18,13 @@ class TrialSlices(NamedTuple):
     whole: Any
     slices: list[tuple[int, Any]]
 
+    @property
+    def samples(self) -> int:
+        return sum(own for own, _ in self.slices)
+
     def has_other_shapes(self, layout: Layout) -> bool:
         """Return whether the slices differ from rows of the batch, as by less padding."""
-        rows = take_rows(self.whole, layout, sum(own for own, _ in self.slices))
+        rows = take_rows(self.whole, layout, self.samples)
         own, of_rows = (sorted(x.shape for x in list_tensors(one.slices)) for one in (self, rows))
         return own != of_rows
 

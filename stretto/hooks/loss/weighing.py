@@ -32,8 +32,7 @@ class Weighing:
         self._count_of_sample: dict[int, float] = {}  # By ordinal.
         self._has_accumulated = False
         self._draws_ahead = False
-        self.is_compared = False
-        """Whether the claim needs a comparison of the gradients, as it does for a plain loop."""
+        self._sliced_losses: list[Reference] = []
 
     def on_dummy_batch(self, *, is_in_background: bool) -> None:
         """Call it for a batch that must not count. If the script draws ahead, another one is left out in its place."""
@@ -113,17 +112,18 @@ class Weighing:
     def _report(self, doubt: str | None, findings: Findings, references: list[Reference], batch: Batch) -> None:
         if doubt := doubt or findings.table:
             self.doubt(doubt)
-        if self.is_compared:
-            for one in references:
-                if one.unchecked:
-                    self.doubt(one.unchecked)
+        self._sliced_losses = references
         if batch.is_padded and not findings.ignores_padding:
             self.doubt("a slice may have less padding than its batch, which matters unless the model ignores it")
-        if findings.has_python_data and not self.is_compared:
-            self.doubt("values of the batch pass through Python or NumPy, where they could not be followed")
         if findings.has_batch_norm:
             self._controller.training.note_deviation(because(Cause.SLICED_BATCH_NORM))
             self._warn_of_small_slices()
+
+    def end_pass(self) -> None:
+        """Call it after a backward pass and its comparison. Slices that have passed none get no claim."""
+        while self._sliced_losses:
+            if unchecked := self._sliced_losses.pop().unchecked:
+                self.doubt(unchecked)
 
     def _warn_of_small_slices(self) -> None:
         """Only slices that the user has asked for get so small."""

@@ -25,23 +25,22 @@ _Test: TypeAlias = Callable[[Callable[[Any], Any], Any], bool]
 
 
 class SlicedCollators:
-    """The divided loaders whose collators have yet to be tested for slices."""
+    """The divided loaders, and what the test of their collators has found."""
 
     def __init__(self, streams: RandomStreams) -> None:
         self._streams = streams
         self._loaders: dict[Source, weakref.ref[DataLoader[Any]]] = {}
-        self._tested: set[Source] = set()
+        self._findings: dict[Source, str] = {}
 
     def on_divide(self, source: Source, loader: DataLoader[Any]) -> None:
         self._loaders[source] = weakref.ref(loader)
 
-    def test_once(self, source: Source) -> str:
-        """Return why a slice may have other rows than it has in its whole batch; nothing after the first call."""
+    def find_mixing(self, source: Source) -> str:
+        """Return why a slice may have other rows than it has in its whole batch. Only the first call tests."""
         loader = self._loaders[source]() if source in self._loaders else None
-        if loader is None or source in self._tested:
-            return ""
-        self._tested.add(source)
-        return _find_mixing(loader, self._streams)
+        if loader is not None and source not in self._findings:
+            self._findings[source] = _find_mixing(loader, self._streams)
+        return self._findings.get(source, "")
 
 
 def find_dependence(loader: DataLoader[Any], streams: RandomStreams) -> str:

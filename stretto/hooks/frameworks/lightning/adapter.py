@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import torch
 
+from ...calls.forward_pass import ForwardPass
 from ...intercept.patch import assigned, replace, replaced
 from ...script.history.verdict import LOST_METRICS
 from ...shared.reasons import Cause, because
@@ -96,6 +97,12 @@ def _package_of(calls: Any) -> str:
     return str(calls.__name__).removesuffix(".trainer.call")
 
 
+def _log_once(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+    """Under DDP, ``training_step`` is inside the call of a module, which a comparison of slices repeats."""
+    if not ForwardPass.is_repeating:
+        original(*args, **kwargs)
+
+
 def _without_monitors(trainer: Any) -> AbstractContextManager[None]:
     return assigned(trainer, "callbacks", [one for one in trainer.callbacks if not is_one_of(one, MONITORS)])
 
@@ -136,6 +143,7 @@ class _Fitting:
             replaced(sys.modules[type(trainer.fit_loop).__module__], _request_dataloader=self._make_loader),
             self._batches.follow(),
             self._logs.follow(),
+            replaced(sys.modules[_package_of(calls)].LightningModule, log=_log_once),
             replaced(optimization, run=self._train_batch),
             replaced(sys.modules[optimization.__module__].Closure, closure=self._compute),
             replaced(type(epochs), _should_check_val_fx=self._should_validate),

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from ...calls.effects import list_values
 from ...data.lazy_batches import load, load_all
+from ...intercept import points
 from ...intercept.patch import assigned
 from ...shared.errors import UsageError
 from ...shared.reasons import Cause, because
@@ -146,6 +147,7 @@ class SharedMicroBatches:
         """Return zero, and with the last micro-batch the loss of the whole step."""
 
         def train() -> Any:
+            points.MICRO_BATCH.fire(args[1] if args[1:] else kwargs.get("inputs"))
             return original(*map(load, args), **{name: load(x) for name, x in kwargs.items()})
 
         if not self._slices:

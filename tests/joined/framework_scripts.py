@@ -1,0 +1,93 @@
+"""Frameworks that do not accumulate: ``python framework_scripts.py LOOP MACHINE NAME=VALUE...``."""
+
+import ast
+import os
+import signal
+import sys
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+MACHINE = sys.argv[2]
+STEPS = 30
+
+
+def pad(samples):
+    ids = nn.utils.rnn.pad_sequence([one["input_ids"] for one in samples], batch_first=True)
+    return {
+        "input_ids": ids,
+        "attention_mask": (ids > 0).long(),
+        "labels": torch.tensor([x["labels"] for x in samples]),
+    }
+
+
+def trainer(ignores_padding=True, accumulate=1):
+    """Classifies texts of different lengths with BERT."""
+    import transformers
+
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
+    rates = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}
+    config = transformers.BertConfig(vocab_size=9, initializer_range=0.5, **sizes, **rates)
+    model = transformers.BertForSequenceClassification(config)
+    rows = []
+    model.bert.register_forward_hook(lambda _, __, output: rows.append(len(output[0])))
+    samples = [{"input_ids": torch.randint(1, 9, [2 + index * 7 % 23]), "labels": index % 2} for index in range(160)]
+
+    def collate(some):
+        return {name: x for name, x in pad(some).items() if ignores_padding or name != "attention_mask"}
+
+    settings = {"report_to": [], "disable_tqdm": True, "use_cpu": True, "save_strategy": "no", "optim": "sgd"}
+    arguments = transformers.TrainingArguments(
+        f"out-{MACHINE}", max_steps=STEPS, learning_rate=0.05, gradient_accumulation_steps=accumulate, **settings
+    )
+    transformers.Trainer(model, arguments, train_dataset=samples, data_collator=collate).train()
+    torch.save({"weights": model.state_dict(), "rows": rows[-1]}, f"{MACHINE}.pt")
+
+
+def lightning(centers=False, strategy="auto", is_manual=False):
+    """With ``centers``, the model subtracts the mean of its batch in NumPy."""
+    import lightning
+
+    class Model(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.automatic_optimization = not is_manual
+            self.layer = nn.Linear(5, 1)
+            self.rows = []
+
+        def forward(self, x):
+            return self.layer(x - torch.from_numpy(x.numpy().mean(0)) * centers)
+
+        def training_step(self, batch, _):
+            x, y = batch
+            self.rows.append(len(x))
+            loss = nn.functional.mse_loss(self(x), y)
+            self.log("samples", float(len(x)), on_step=False, on_epoch=True, reduce_fx="sum")
+            if is_manual:
+                self.optimizers().zero_grad()
+                self.manual_backward(loss)
+                self.optimizers().step()
+            return loss
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.05)
+
+    torch.manual_seed(0)
+    model = Model()
+    loader = DataLoader(TensorDataset(torch.randn(8 * STEPS, 5), torch.randn(8 * STEPS, 1)), 8)
+    quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
+    fitter = lightning.Trainer(max_epochs=1, accelerator="cpu", devices=1, strategy=strategy, **quiet)
+    fitter.fit(model, loader)
+    assert len(model.rows) == STEPS and (is_manual or fitter.callback_metrics["samples"] == 8 * STEPS)
+    torch.save({"weights": model.state_dict(), "rows": model.rows[-1]}, f"{MACHINE}.pt")
+
+
+if "FORKED" in os.environ and MACHINE != "alone":  # (a fork runs no sitecustomize, and has the handlers of its parent)
+    from stretto.hooks.install import install
+
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    install()
+arguments = {name: ast.literal_eval(value) for name, value in (word.split("=") for word in sys.argv[3:])}
+globals()[sys.argv[1]](**arguments)
