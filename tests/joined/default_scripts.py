@@ -29,13 +29,12 @@ def update(optimizer, outputs, targets):
     optimizer.step()
 
 
-def distinct_samples(writes_settings=False):
+def distinct_samples(prepares_data=False):
     """It insists on a new output folder, and would resume from any weights that it finds."""
     output = Path(f"out-{MACHINE}")
     assert not output.exists()
     output.mkdir()
-    if writes_settings:
-        (output / "settings").write_text("defaults")
+    (output / "settings").write_bytes(bytes(2 << 20 if prepares_data else 8))
     model, optimizer, loader = set_up()
     assert not Path(f"last-{MACHINE}").exists()
     for x in loader:

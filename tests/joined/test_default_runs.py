@@ -22,12 +22,12 @@ def run(join):
     return partial(join, file=SCRIPTS)
 
 
-@pytest.mark.parametrize(("writes_settings", "options"), [(False, ["--restarts=0"]), (True, [])])
-def test_a_script_that_fails_on_slices_gets_its_own_model_from_one_machine(run, monkeypatch, writes_settings, options):
+@pytest.mark.parametrize(("prepares_data", "options"), [(False, ["--restarts=0"]), (True, [])])
+def test_a_script_that_fails_on_slices_gets_its_own_model_from_one_machine(run, monkeypatch, prepares_data, options):
     scripted_policy.share_if_possible(monkeypatch)
-    ended = run("distinct_samples", *options, chooses=True, writes_settings=writes_settings)
+    ended = run("distinct_samples", *options, chooses=True, prepares_data=prepares_data)
     assert ended.code == 0 and "repeats its first steps" in ended.said and "It matches" in ended.said
-    assert ("start once more" in ended.said) == writes_settings and "the last training" not in ended.said
+    assert ("start once more" in ended.said) == prepares_data and "the last training" not in ended.said
     assert list(Path().glob(".before-restart/*/first-start/last-0"))
     trainer = re.search(r"machine (\d) trains alone, since", ended.said)[1]
     assert forked.ForkedPopen([sys.executable, SCRIPTS, "distinct_samples", "alone"]).wait() == 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import Enum, auto
+from typing import Final
 
 from ..encoding import Message
 
@@ -75,6 +76,23 @@ class Cause(Message, Enum):
     SAVED = auto()
 
 
+_OF_SCRIPT: Final = frozenset(
+    (
+        Cause.COUNTS_MICRO_BATCHES,
+        Cause.CHANGES_WITH_MICRO_BATCHES,
+        Cause.UNEQUAL_INPUTS,
+        Cause.UNREDUCED_STEP,
+        Cause.EMPTY_BATCH,
+        Cause.FOLLOWS_OWN_METRIC,
+        Cause.CLIPS_UNTRAINED,
+        Cause.CLIPS_EARLY,
+        Cause.UNCOUNTED_TOKENS,
+        Cause.INEXACT_SLICES,
+        Cause.UNEQUAL_CHOICES,
+    )
+)
+
+
 @dataclass(frozen=True)
 class Reason(Message):
     """A cause, with the names and numbers that its sentence mentions."""
@@ -87,8 +105,18 @@ class Reason(Message):
         """Whether the model may be that of the script alone all the same."""
         return self.cause is Cause.INEXACT_SLICES
 
+    @property
+    def needs_one_machine(self) -> bool:
+        """Whether the script's own code makes shared steps differ, and not a failure or batch norm."""
+        return self.cause in _OF_SCRIPT
+
     def replaces(self, earlier: Reason | None) -> bool:
-        """Return whether a run tells this deviation. It tells the first one, unless that was only a doubt."""
+        """Return whether a run tells this deviation. It tells the first one, unless that was only a doubt.
+
+        Batch norm must not hide a reason to stop sharing.
+        """
+        if earlier is not None and earlier.cause is Cause.SLICED_BATCH_NORM:
+            return self.needs_one_machine
         return earlier is None or (earlier.is_doubt and not self.is_doubt)
 
 

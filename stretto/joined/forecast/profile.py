@@ -91,7 +91,8 @@ class ScriptProfile:
 
     def division_on(self, machines: int) -> Division:
         """Return the division that a run on this number of machines would choose."""
-        return predict_division(self.options, machines, Participant(0, self.first_step, self.first))
+        report = replace(self.first, deviation=self.last.deviation)
+        return predict_division(self.options, machines, Participant(0, self.first_step, report))
 
     @property
     def is_default(self) -> bool:

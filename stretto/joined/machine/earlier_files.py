@@ -6,7 +6,8 @@ import os
 import time
 import zlib
 from collections.abc import Iterable
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
+from itertools import accumulate
 from pathlib import Path
 
 from stretto.core.logging import logger
@@ -15,6 +16,7 @@ from stretto.hooks.files.config import SharingConfig, UndoConfig
 from stretto.hooks.files.first_start import log_of_first_start
 from stretto.hooks.files.notes import Notes
 from stretto.hooks.files.undo_log import ARCHIVE, UndoLog, make_archive, move_file, remove_empty_folders, walk_files
+from stretto.hooks.shared.saved_files import MAX_SETTINGS_BYTES
 from stretto.joined.files.output_files import OWN, archive_beside
 from stretto.joined.files.run_files import find_home, find_root
 from stretto.joined.launch import SHARED_PATHS_VARIABLE, Launch
@@ -124,6 +126,14 @@ def set_aside(log: UndoLog, paths: Iterable[Path], since: float = 0.0) -> None:
             return_archive(log)
     except OSError as e:
         logger.warning(f"the files of the script's first start cannot be moved ({e}). Check that it resumes from none")
+
+
+def are_small(paths: Iterable[Path]) -> bool:
+    """Return whether all files at or below these paths together are too small to be prepared data."""
+    with suppress(OSError):  # (another machine may move them meanwhile)
+        sizes = accumulate(file.lstat().st_size for path in paths for file in walk_files(path))
+        return all(size <= MAX_SETTINGS_BYTES for size in sizes)
+    return False
 
 
 def remove_unused_folders(paths: Iterable[Path]) -> None:

@@ -21,7 +21,7 @@ from stretto.joined.launch import Launch
 from stretto.joined.machine import working_folder
 from stretto.joined.machine.command import names_machine
 from stretto.joined.machine.continuation import Continuation
-from stretto.joined.machine.earlier_files import remove_unused_folders, set_aside
+from stretto.joined.machine.earlier_files import are_small, remove_unused_folders, set_aside
 from stretto.joined.machine.first_steps import FIRST_STEPS, FirstSteps
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.script import RunningScript
@@ -70,6 +70,7 @@ class ThisHost:
         self._state: State = "starting"
         self._files_of_set_up: list[Path] = []
         self._started = time.time()
+        self._training_begun_at = 0.0
         self._former_run = working_folder.load_machines(), not working_folder.has_unfilled_shares()
 
     def now(self) -> float:
@@ -146,16 +147,18 @@ class ThisHost:
         return any(map(os.path.lexists, self._files_of_set_up))
 
     def discard_first_start(self, *, with_set_up: bool = False) -> None:
-        """Clear the way for a new start. What the set-up has created may be a download, and stays at first."""
+        """Clear the way for a new start. Large files of the set-up may be downloads, and stay at first."""
         if (script := self.script) is None:
             return
         if not self.continuation.has_earlier_trainings:
             self.continuation.remove_journal()
         self._files_of_set_up += script.files_of_set_up
         set_aside(script.undo_log, script.files_of_training, since=self._started)
-        if with_set_up:
+        if with_set_up or (self._training_begun_at and are_small(self._files_of_set_up)):
             set_aside(script.undo_log, self._files_of_set_up)
             self._files_of_set_up = []
+        elif self._training_begun_at:  # (such as a log that the set-up has opened)
+            set_aside(script.undo_log, self._files_of_set_up, since=self._training_begun_at)
         remove_unused_folders(self._files_of_set_up)
         machines, fills_shares = self._former_run
         working_folder.save_machines(machines, fills_shares=fills_shares)
@@ -170,6 +173,7 @@ class ThisHost:
         return self.saved_buffers if self.script is None else self.script.buffers
 
     def on_training_begun(self, machine: int | None, statuses: Sequence[Status], config: RunConfig) -> None:
+        self._training_begun_at = time.time()
         sharing = [s.machine for s in statuses if s.mark not in ("", self.mark) and Path(s.mark).exists()]
         may_collide = sharing and self._launch.gpus is None and not names_machine(self._launch.command)
         if may_collide and machine is not None and all(machine < (other or 0) for other in sharing):

@@ -41,6 +41,7 @@ class _PlainFields(TypedDict, total=False):
     last_step: int | None
     restored_round: int
     discard_limit: int
+    is_new: bool
     sharing: Sharing
     use: MachineUse
 
@@ -99,6 +100,12 @@ def restart_commands(state: RunState) -> RunState:
 def discard_training(state: RunState) -> RunState:
     """All commands start again, and nothing of their first steps counts."""
     return RunState(delay=state.delay)
+
+
+def begin_again_alone(state: RunState, machine: int, reason: Reason) -> RunState:
+    """The shared steps are discarded for this reason. The new saves must count as later than theirs."""
+    fresh = RunState(delay=state.delay, earlier_steps=state.earlier_steps + state.global_step)
+    return choose_only_trainer(fresh, machine, reason)
 
 
 def leave_training(state: RunState, *, is_abandoned: bool = False) -> RunState:

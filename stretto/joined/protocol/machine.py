@@ -33,7 +33,7 @@ from stretto.joined.protocol import (
     shares,
 )
 from stretto.joined.protocol.disk import Disk, Extras, Saved
-from stretto.joined.protocol.divisions import division_of, sync_mode_of
+from stretto.joined.protocol.divisions import division_of, for_one_machine, sync_mode_of
 from stretto.joined.protocol.gathering import CutOff, gather
 from stretto.joined.protocol.layout import count_weights
 from stretto.joined.protocol.machine_use import MachineUse
@@ -225,6 +225,9 @@ class Machine:
         if blamed := retries.find_blamed(self._weights.config, self.state, statuses):
             self._retry_without(blamed, keeps_progress=not retries.have_failed_at_once(self.state, statuses))
             return True
+        if reason := retries.find_reason_to_discard(self._weights.config, self.state, statuses):
+            self._begin_again_alone(reason, statuses)
+            return True
         ended = [status for status in statuses if status.state in ("finished", "failed")]
         if ended and not self.state.round:
             has_passed_set_up = any(status.suspects for status in ended)
@@ -279,6 +282,15 @@ class Machine:
         else:
             self._discard_training()
             self.state = events.discard_training(self.state)
+
+    def _begin_again_alone(self, reason: Reason, statuses: Sequence[Status]) -> None:
+        trainer = leadership.find_shown(statuses, self.state, self._weights.config).machine or 0
+        self._close_script()
+        self._disk.forget_training("")
+        self._discard_training()
+        self._weights.publish(for_one_machine(self._weights.config))
+        self.state = events.begin_again_alone(self.state, trainer, reason)
+        self._notices.on_discarded_steps(trainer, reason)
 
     def _replaces_trainer(self, statuses: Sequence[Status]) -> bool:
         """If one machine trains alone, no other script carries on after its failure. Return whether one starts."""
@@ -562,7 +574,7 @@ class Machine:
             self.state = events.update(self.state, use=MachineUse(is_apart=True, is_undivided=True))
         if participants:
             limit = retries.find_discard_limit(self._weights.config, self.state, participants[0])
-            self.state = events.update(self.state, discard_limit=limit)
+            self.state = events.update(self.state, discard_limit=limit, is_new=retries.is_new(self.state, participants))
             self._run_round(statuses, participants)
 
     def _may_begin(self, statuses: Sequence[Status], participants: Sequence[Participant]) -> bool:

@@ -5,6 +5,8 @@ nothing left to blame, and ends the run.
 
 The run keeps its progress, unless the scripts have failed in their first shared steps. Then it discards those and their
 files, since a script may refuse an output folder that exists, or resume from it.
+
+A run without options also discards its steps if it soon finds that sharing them changes the training.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 from stretto.hooks.messages.leader import ENDING
+from stretto.hooks.shared.reasons import Reason
 from stretto.hooks.shared.shortcuts import FLAGS
 from stretto.joined.protocol.attendance import find_final, is_active
 from stretto.joined.protocol.divisions import division_of, find_first_shortcuts
@@ -22,6 +25,7 @@ from stretto.joined.protocol.status import Participant, Status
 EXCEPTION: Final = 1
 """The exit code of Python, and of the usual launchers, after an uncaught one."""
 _FIRST_SHARED_STEPS: Final = 3
+_MOST_DISCARDED_SECONDS: Final = 600.0
 
 
 def find_blamed(config: RunConfig, state: RunState, statuses: Sequence[Status]) -> frozenset[str]:
@@ -53,6 +57,23 @@ def have_failed_at_once(state: RunState, statuses: Sequence[Status]) -> bool:
         return False
     have_raised = all(status.state == "failed" and status.exit_code == EXCEPTION for status in scripts)
     return have_raised and all(status.global_step < state.discard_limit for status in scripts)
+
+
+def is_new(state: RunState, participants: Sequence[Participant]) -> bool:
+    """Return the value of this field for the next round."""
+    has_checkpoint = any(one.report.has_loaded_state or one.report.data.recipe.checkpoint for one in participants)
+    return state.is_new or not (state.has_begun or has_checkpoint)
+
+
+def find_reason_to_discard(config: RunConfig, state: RunState, statuses: Sequence[Status]) -> Reason | None:
+    """Return why one machine should begin the training again. Only the files of a script's first start are known."""
+    reason = state.find_harm(config)
+    seconds = max(state.global_step, state.all_reduce.step) * state.use.decision.seconds
+    if reason is None or not state.is_new or state.use.trainer is not None or seconds > _MOST_DISCARDED_SECONDS:
+        return None
+    scripts = [status for status in statuses if status.machine is not None]
+    are_first = all(is_active(one, state) and not state.of(one.machine).admitted_at for one in scripts)
+    return reason if are_first and not any(one.is_stopping or one.state == "finished" for one in scripts) else None
 
 
 def list_shortcuts(shortcuts: Collection[str]) -> str:

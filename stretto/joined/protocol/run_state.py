@@ -8,6 +8,7 @@ from stretto.hooks.messages.data import Probe
 from stretto.hooks.messages.leader import Decision
 from stretto.hooks.messages.rounds import Rates
 from stretto.hooks.settings import Options
+from stretto.hooks.shared.reasons import Reason
 from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.ledger import Ledger
@@ -117,6 +118,7 @@ class RunState(Struct, frozen=True, kw_only=True):
         sharing: the progress in shared steps.
         use: whether one machine trains alone.
         discard_limit: scripts that all fail before this step start from the beginning. It is not saved.
+        is_new: whether it has begun in this job, and from no checkpoint. It is not saved.
         restored_round: the round before which all waiting scripts have got the saved optimizer state, or 0.
         decisions: those of the leader that lie ahead, and all stops and retries.
         values: by topic, those of the leader that a restarted script needs again, such as the values of a trial.
@@ -150,6 +152,7 @@ class RunState(Struct, frozen=True, kw_only=True):
     decisions: tuple[Decision, ...] = ()
     values: dict[str, str] = {}
     discard_limit: int = 0
+    is_new: bool = False
     sharing: Sharing = Sharing()
     use: MachineUse = MachineUse()
     all_reduce: AllReduceState = AllReduceState()
@@ -170,6 +173,11 @@ class RunState(Struct, frozen=True, kw_only=True):
         plan = self.all_reduce.plan
         has_members = not any(self.of(machine).is_behind for machine in plan.machines)
         return plan.number if plan.is_standing and plan.bits == self.all_reduce.bits and has_members else 0
+
+    def find_harm(self, config: RunConfig) -> Reason | None:
+        """Return why a run without options must share no further steps."""
+        reason = self.all_reduce.deviation
+        return reason if config.keeps_training and reason is not None and reason.needs_one_machine else None
 
     def of(self, machine: int | None) -> ReplicaProgress:
         return ReplicaProgress() if machine is None else self.replicas.get(machine, ReplicaProgress())

@@ -202,6 +202,7 @@ def _from_saved(value: Any) -> Any:
         given["disabled_shortcuts"] = ()
     elif isinstance(value, saved.SavedState):
         given |= {"datasets": (), "has_several_datasets": False, "restored_round": 0, "discard_limit": 0}
+        given["is_new"] = False
     elif isinstance(value, saved.SavedSharing):
         given |= {"has_own_loop": False, "skips_batches": False, "calls_before_admission": 0, "whole_until": 0}
         given["has_whole_metrics"] = False

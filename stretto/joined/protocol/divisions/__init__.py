@@ -45,7 +45,8 @@ def find_first_shortcuts(config: RunConfig) -> frozenset[str]:
 def predict_division(options: Options, machines: int, first: Participant) -> Division:
     """Return the division of a run on this many machines, given the first report of a run on no more than that."""
     config = RunConfig(options=options, machines=machines)
-    if config.keeps_training and find_reason_for_one(config, settle_division(config, [first]), [first]):
+    is_harmed = first.report.deviation is not None and first.report.deviation.needs_one_machine
+    if config.keeps_training and (is_harmed or find_reason_for_one(config, settle_division(config, [first]), [first])):
         return division_of(for_one_machine(config))
     if first.report.data.division == EPOCHS:  # (more machines would divide the epochs too)
         config = replace(config, division=EPOCHS)

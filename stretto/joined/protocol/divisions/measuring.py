@@ -51,10 +51,11 @@ def measure(
     alone = step_times.time_alone(state, active) or latest
     machines = [s.machine for s in statuses if s.machine is not None and s.state != "failed"]
     sharers = machines if state.use.trainer is not None else [one.machine for one in active]
+    can_share = all(can_share_steps(config, one.report.data) for one in active)
     work: dict[Way, UpdateWork] = {}
     if not config.may_train_alone:
         work["steps"] = _describe_work(state, latest, data.recipe.micro_batches / len(active))
-    elif len(sharers) > 1 and all(can_share_steps(config, one.report.data) for one in active):
+    elif len(sharers) > 1 and can_share and not state.find_harm(config):
         work["steps"] = _share_step(state, active, sharers, alone, is_present=present == "steps")
     if len(machines) > 1 and can_take_turns(config, active) and not (data.turn_harm and config.may_train_alone):
         work["turns"] = _take_turns(config, state, active[0].report, machines, alone)

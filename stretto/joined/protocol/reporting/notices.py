@@ -36,6 +36,7 @@ _VACANT_SHARD: Final = (
     "Its shard of the data is not trained until it returns or is replaced: by stretto add HOST under --hosts, or else "
     "with the invitation"
 )
+_SHARING_ANYWAY: Final = "--divide steps uses all machines anyway"
 
 
 class Notices:
@@ -133,6 +134,13 @@ class Notices:
             "spares; --divide epochs uses all machines, but trains another model"
         )
 
+    def on_discarded_steps(self, machine: int, reason: Reason) -> None:
+        self._has_named_trainer = True
+        self._say(
+            f"machine {machine} begins the training again alone, and the others are spares: {explain(reason)}. "
+            + _SHARING_ANYWAY
+        )
+
     def on_different_weights(self, source: int) -> None:
         self._say(f"the scripts begin with different weights; all get those of machine {self._name(source)}")
 
@@ -184,7 +192,7 @@ class Notices:
         if state.round and state.all_reduce.until is None:
             if state.sharing.turns_since:  # The model is known to differ, and the last lines count missed samples.
                 self._said |= {Cause.INCOMPLETE_STEP, Cause.SLICED_BATCH_NORM, Cause.SAVED}
-            self._name_deviation(state.all_reduce.deviation)
+            self._name_deviation(state.all_reduce.deviation, config)
             if state.round == 1:
                 self._first_deviation = state.all_reduce.deviation or self._first_deviation
         if bits := state.all_reduce.check.refused:
@@ -217,8 +225,9 @@ class Notices:
             self._say(Detail(line) if changes_only_bits and not begins_quantization else line)
         self._modes.add(mode)
 
-    def _name_deviation(self, reason: Reason | None) -> None:
-        if reason is not None:
+    def _name_deviation(self, reason: Reason | None, config: RunConfig) -> None:
+        """If one machine is going to train because of it, that line names it."""
+        if reason is not None and not (config.keeps_training and reason.needs_one_machine):
             verb = "may" if reason.is_doubt else "will"
             self._say_once(f"the model {verb} not be that of one machine: {explain(reason)}", key=reason.cause)
 
@@ -239,7 +248,7 @@ class Notices:
         idle = division.find_idle(plan)
         for one in plan.participants:
             if one.machine in plan.weights:
-                self._name_deviation(one.report.deviation)
+                self._name_deviation(one.report.deviation, config)
                 self._returning.discard(one.machine)
             if one.machine in self._returning:
                 continue
@@ -265,10 +274,11 @@ class Notices:
         if use.trainer is not None and (before.use.trainer is None or keeps_spares):
             data = plan.participants[0].report.data
             machines = len(self._present or ())
-            obstacle = None if use.decision.otherwise else _find_obstacle(data, config)
+            harm = plan.state.find_harm(config)
+            obstacle = None if use.decision.otherwise else harm or _find_obstacle(data, config)
             trainer = self._name(use.trainer)
             line = choices.describe_choice(trainer, plan.state.global_step, machines, use.decision, obstacle)
-            advice = choices.advise_sharing(data, config, use.decision)
+            advice = _SHARING_ANYWAY if harm else choices.advise_sharing(data, config, use.decision)
             has_advice = machines > 1 and plan.state.sharing.turns_since is None
             self._say(f"{line}. {advice}" if has_advice else line)
         elif use.calls_spares and not self._use.calls_spares:
@@ -284,8 +294,8 @@ class Notices:
             self._say(choices.describe_end_of_turns(plan.state, plan.participants))
         elif use.trainer is None and _has_divided(plan.state, config):
             self._say_start(plan, config)
-        if plan.state.sharing.has_turns and (harm := plan.participants[0].report.data.turn_harm):
-            self._say_once(f"turns may harm this run, since {harm}; a run without options takes none")
+        if plan.state.sharing.has_turns and (of_turns := plan.participants[0].report.data.turn_harm):
+            self._say_once(f"turns may harm this run, since {of_turns}; a run without options takes none")
         if plan.state.sharing.has_paired_batches and not before.sharing.has_paired_batches:
             self._say("to measure the gradient noise for --fastest, a few updates from now on combine two batches")
         self._has_named_turns = use.takes_turns and (self._has_named_turns or plan.state.sharing.has_turns)

@@ -1,9 +1,10 @@
-"""Frameworks that do not accumulate: ``python framework_scripts.py LOOP MACHINE NAME=VALUE...``."""
+"""Scripts whose steps may be unfit for sharing: ``python unfit_scripts.py LOOP MACHINE NAME=VALUE...``."""
 
 import ast
 import os
 import signal
 import sys
+from pathlib import Path
 
 import torch
 from torch import nn
@@ -82,6 +83,48 @@ def lightning(centers=False, strategy="auto", is_manual=False):
     fitter.fit(model, loader)
     assert len(model.rows) == STEPS and (is_manual or fitter.callback_metrics["samples"] == 8 * STEPS)
     torch.save({"weights": model.state_dict(), "rows": model.rows[-1]}, f"{MACHINE}.pt")
+
+
+def lightning_with_codebook():
+    """Accumulates, and moves a buffer with each micro-batch."""
+    import lightning
+
+    class Model(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layer = nn.Linear(5, 1)
+            self.register_buffer("center", torch.zeros(5))
+
+        def training_step(self, x, _):
+            self.center.lerp_(x.mean(0), 0.5)
+            return (self.layer(x - self.center) - 1).square().mean()
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.05)
+
+    torch.manual_seed(0)
+    model = Model()
+    fitter = lightning.Trainer(max_epochs=2, accelerator="cpu", accumulate_grad_batches=2, enable_progress_bar=False)
+    fitter.fit(model, DataLoader(torch.randn(8 * STEPS, 5), 8))
+    torch.save({"weights": model.state_dict(), "rows": 8}, f"{MACHINE}.pt")
+
+
+def late_hook(data_bytes=0):
+    """From its tenth step on, a plain loop keeps only the signs of some gradients."""
+    torch.manual_seed(0)
+    model = nn.Linear(5, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    step = 0
+    model.weight.register_hook(lambda gradient: gradient.sign() if step >= 10 else gradient)
+    os.mkdir(f"out-{MACHINE}")
+    log = open(f"out-{MACHINE}/log", "a", buffering=1)  # noqa: SIM115
+    Path(f"data-{MACHINE}").write_bytes(bytes(data_bytes))
+    for step, x in enumerate(DataLoader(torch.randn(8 * 100, 5), 8)):
+        optimizer.zero_grad()
+        (model(x) - x[:, :1]).square().mean().backward()
+        optimizer.step()
+        print(step, file=log)
+    torch.save({"weights": model.state_dict(), "rows": 8}, f"{MACHINE}.pt")
 
 
 if "FORKED" in os.environ and MACHINE != "alone":  # (a fork runs no sitecustomize, and has the handlers of its parent)
