@@ -10,7 +10,6 @@ import atexit
 import os
 from base64 import b64decode, b64encode
 from dataclasses import replace
-from functools import partial
 from itertools import count
 
 import torch
@@ -41,7 +40,7 @@ from .messages.leader import ROWS, Briefing
 from .past.last_checkpoint import LastCheckpoint
 from .past.loop import LoopPast
 from .restarted_files import guard_files
-from .resuming.repeated_rows import check_rows
+from .resuming.repeated_rows import keep_checking_rows
 from .resuming.resumption import Resumption
 from .resuming.saved_files import SavedFiles
 from .resuming.variable_watch import VariableWatch
@@ -216,8 +215,7 @@ def _install_features(
     if resumption is not None:
         resumption.install()
     elif settings.journal is not None:
-        databases = watch_only_databases(settings.journal)
-        points.AFTER_SYNC.set(Feature.RESUME, partial(check_rows, databases, data.controller, rank.verdict))
+        keep_checking_rows(watch_only_databases(settings.journal), data.controller, rank.verdict)
 
     def choose_features() -> None:
         set_unused(() if check.is_watching else data.controller.training.unused_features)  # (a test must end first)

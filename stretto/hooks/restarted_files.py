@@ -123,7 +123,12 @@ class CatchUpFiles:
             self._log.archive_all()
             self._log.mark_caught_up(has_caught_up)
 
+    def _note_own_write(self, path: Path) -> None:
+        for times in self._late_programs.values():
+            times.pop(path, None)
+
     def _note_creation(self, path: Path) -> None:
+        self._note_own_write(path)
         if self.lacks_weights:
             self._created.add(path)
 
@@ -198,8 +203,7 @@ class CatchUpFiles:
                 self._created.discard(path)
 
     def _keep(self, path: Path) -> None:
-        for times in self._late_programs.values():  # (the script itself replaces it)
-            times.pop(path, None)
+        self._note_own_write(path)
         if not self._has_caught_up:
             self._has_originals = True
             self._log.add(path)

@@ -15,6 +15,7 @@ from stretto.hooks.accumulation.forward_state import ForwardState
 from stretto.hooks.accumulation.micro_batch import MicroBatch, MicroBatchPlace
 from stretto.hooks.calls.call import Call, RecordedCall
 from stretto.hooks.calls.effects import find_changes, read_effects
+from stretto.hooks.calls.forward_pass import Sizes
 from stretto.hooks.calls.outputs import Outputs
 from stretto.hooks.calls.recording import Recording
 from stretto.hooks.calls.trees import leaves, map_leaves
@@ -111,7 +112,7 @@ def test_the_recording_of_a_slice_computes_the_loss_of_a_whole_batch():
         recording = Recording([x := whole[:4]])
         forward = recording.find_pass(model(x).square().sum() / len(x))
         recording.close()
-        torch.testing.assert_close(forward.run([whole], follows_sizes=True), model(whole).square().mean())
+        torch.testing.assert_close(forward.run([whole], follows=Sizes.ALL), model(whole).square().mean())
 
 
 def test_a_deferred_micro_batch_is_computed_only_when_the_script_reads_it():

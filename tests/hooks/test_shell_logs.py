@@ -20,13 +20,15 @@ def append(text, log=LOG):
         file.write(text)
 
 
-def start(*turns, during_python="", is_killed=False):
+def start(*turns, during_python="", is_killed=False, first_fold=1, pattern=LOG, empties=False):
     """A Python process runs between two turns of the shell."""
     machine = ShellLogs(".")
-    machine.begin_command([str(LOG.resolve())])
+    machine.begin_command([str(Path(pattern).resolve())])
+    if empties:
+        LOG.write_text("")
     append(turns[0])
-    for text in turns[1:]:
-        (python := ShellLogs(".")).end_turn()
+    for fold, text in enumerate(turns[1:], first_fold):
+        (python := ShellLogs(".")).end_turn(["train.py", str(fold)])
         append(during_python)
         python.begin_turn()
         append(text)
@@ -34,18 +36,17 @@ def start(*turns, during_python="", is_killed=False):
         machine.end_turn()
 
 
-@pytest.mark.parametrize("is_killed", [False, True])
-def test_each_start_adds_only_the_lines_that_are_new(is_killed):
+def test_each_start_adds_only_the_lines_that_are_new():
     append("of an earlier run\n---\n")
     turns = ("---\n", "fold 1: 0.9\n---\n", "fold 2: 0.9\n---\n")
     for count in (1, 2, 1, 2):
-        start(*turns[:count], is_killed=is_killed)
+        start(*turns[:count])
     start(*turns)
     assert LOG.read_text() == "of an earlier run\n---\n" + "".join(turns)
 
 
-def test_a_job_that_is_killed_in_the_middle_of_a_turn_goes_on_there():
-    start("a\n", is_killed=True)
+def test_a_job_that_is_stopped_in_the_middle_of_a_turn_goes_on_there():
+    start("a\n")
     start("a\nb\n", "c\n")
     assert LOG.read_text() == "a\nb\nc\n"
 
@@ -66,7 +67,9 @@ def test_a_line_keeps_the_time_of_its_first_start(first, second):
     assert LOG.read_text() == f"{first} fold 1\nfold 2\n"
 
 
-@pytest.mark.parametrize(("first", "second"), [("fold 1", "fold 2"), ("0.20270109", "0.20270110")])
+@pytest.mark.parametrize(
+    ("first", "second"), [("fold 1", "fold 2"), ("0.20270109", "0.20270110"), ("1:53.2", "2:51.0")]
+)
 def test_a_line_with_other_numbers_is_kept(first, second):
     start(f"{first}\n")
     start(f"{second}\n")
@@ -80,11 +83,32 @@ def test_the_lines_of_other_jobs_and_of_python_stay_although_they_are_the_same()
     assert LOG.read_text() == "done\n" * 4 + "last\n"
 
 
-def test_a_log_that_was_emptied_gets_all_its_lines_again():
-    start("a\n", "b\n")
-    LOG.write_text("")
-    start("a\n", "b\n", "a\n")
-    assert LOG.read_text() == "a\nb\na\n"
+def test_a_log_that_the_script_empties_gets_all_its_lines_again():
+    start("---\n", "---\n", empties=True)
+    start("---\n", "---\n", "---\n", empties=True)
+    assert LOG.read_text() == "---\n" * 3
+
+
+def test_a_script_that_skips_a_finished_fold_loses_no_line_of_the_next_one():
+    start("", "done\n")
+    start("", "done\n", first_fold=2)
+    assert LOG.read_text() == "done\n" * 2
+
+
+def test_what_another_job_appends_after_a_kill_is_not_taken_for_the_shell_s_own():
+    start("", is_killed=True)
+    append("finished\n")
+    start("finished\n")
+    assert LOG.read_text() == "finished\n" * 2
+
+
+@pytest.mark.parametrize("is_of_other_job", [False, True])
+def test_a_wildcard_stands_only_for_a_log_that_the_shell_has_created(is_of_other_job):
+    if is_of_other_job:
+        LOG.touch()
+    for _ in range(2):
+        start("waiting\n", pattern="*.txt")
+    assert LOG.read_text() == "waiting\n" * (1 + is_of_other_job)
 
 
 def test_a_process_that_another_one_has_started_does_not_begin_a_turn():

@@ -2,6 +2,7 @@
 
 import itertools
 import random
+import weakref
 
 import pytest
 import torch
@@ -30,7 +31,7 @@ from support.sliced_losses import (
     tag,
 )
 from torch import nn
-from torch.utils.data import default_collate
+from torch.utils.data import DataLoader, default_collate
 
 from stretto.hooks.loss.labels import MIXED, StorageLabels
 from stretto.hooks.loss.rules import Operation, label_result
@@ -157,6 +158,26 @@ def test_a_collator_that_masks_and_sorts_keeps_the_claim():
 @pytest.mark.slow
 def test_a_batch_with_a_tensor_for_each_sample_cannot_be_compared():
     assert_sliced_only_on_request(Script(classify, collate_fn=hide_and_sort))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("batch", [6, 12], ids=["that of the batch", "that of a slice"])
+def test_a_further_size_in_a_view_may_equal_the_number_of_samples(batch):
+    script = Script(lambda m, b: m(b.x).view(b.x.size(0), 5, 6).square().mean(), batch=batch, steps=67)
+    assert_sliced_exactly(script)
+
+
+@pytest.mark.parametrize("fills", [False, True])
+def test_a_pass_that_only_reads_the_loader_keeps_no_batches(fills):
+    class CountsFirst(Script):
+        def losses(self, on_step):
+            loader = DataLoader(self.samples, **self.loader)
+            batches = [weakref.ref(batch["x"]) for batch in loader]
+            self.kept = sum(batch() is not None for batch in batches)
+            return super().losses(on_step)
+
+    Machine(script := CountsFirst(classify, steps=12), 0, fills=fills)
+    assert script.kept <= 2
 
 
 def test_only_the_first_machine_gets_one_more_whole_batch():

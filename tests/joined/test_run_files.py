@@ -12,7 +12,7 @@ import pytest
 from stretto.errors import UsageError
 from stretto.hooks.files.journal import Journal
 from stretto.hooks.files.logs import LogEnd
-from stretto.hooks.files.programs import find_named_files
+from stretto.hooks.files.programs import find_named_files, removes_files
 from stretto.hooks.files.rewind import RunFiles
 from stretto.hooks.files.saved_versions import SavedFile, end_keeping
 from stretto.hooks.files.undo_log import walk_files
@@ -142,6 +142,20 @@ def test_old_checkpoints_that_the_user_has_deleted_are_not_missed(script):
     assert not Path("epoch-0.pt").exists()
 
 
+@pytest.mark.parametrize("is_moved", [False, True])
+def test_a_later_script_finds_them_marked_unless_their_folder_was_moved_away(script, is_moved):
+    os.mkdir("out")
+    for epoch in range(3):
+        script.write(f"out/epoch-{epoch}.pt", b"%d" % epoch)
+    save = script.files.describe_save()
+    os.remove("out/epoch-0.pt")
+    script.restart(save)
+    script.files.remove_left_out()
+    if is_moved:
+        os.rename("out", "first")
+    assert script.files.show_left_out() == Path("out").exists() == bool(script.files.list_left_out()) != is_moved
+
+
 def test_changed_files_with_the_same_name_are_each_kept(script):
     names = ("a/table.csv", "b/table.csv")
     for name in names:
@@ -218,6 +232,15 @@ def test_a_shared_log_gets_only_the_lines_that_it_lacks():
 def test_the_files_that_a_program_gets_include_the_copy_in_a_folder(script, command):
     os.mkdir("copies")
     assert {Path("a b").resolve(), Path("copies/a b").resolve()} <= find_named_files(command).keys()
+
+
+@pytest.mark.parametrize(
+    ("command", "removes"),
+    [("rm a", True), ("ls *.pt | xargs -r rm", True), (["sh", "clean.sh"], True), ("cp a b && rm a", False)],
+)
+def test_a_program_that_cleans_up_reads_no_checkpoint(script, command, removes):
+    Path("clean.sh").write_text(". ./env.sh\nrm -f old.pt")
+    assert removes_files([command], {}) == removes and Path.cwd() not in find_named_files(command)
 
 
 def test_another_machine_gets_no_file_that_the_command_has_not_written(script):

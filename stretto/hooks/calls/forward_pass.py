@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from numbers import Integral, Real
 from typing import Any, ClassVar
 
@@ -17,6 +18,15 @@ from .call import RecordedCall
 from .module_state import ModuleState, keeping_attributes
 from .outputs import list_sizes
 from .trees import leaves, list_children
+
+
+class Sizes(Enum):
+    """Which of a call's numbers that were sizes of the batch are taken for ``len(x)``. A recording cannot tell."""
+
+    NONE = auto()
+    ALL = auto()
+    FIRST = auto()
+    """As in ``x.view(len(x), 3, 32, 32)`` with 32 samples."""
 
 
 class RepeatError(ValueError):
@@ -139,23 +149,27 @@ class ForwardPass:
             generators.restore()
 
     def run(
-        self, batch: Sequence[Any], *, follows_sizes: bool, prepare: Callable[[Statement], None] = lambda _: None
+        self, batch: Sequence[Any], *, follows: Sizes, prepare: Callable[[Statement], None] = lambda _: None
     ) -> Tensor:
-        """Return the loss. With ``follows_sizes``, a number that was a size of the batch is taken for ``len(x)``."""
+        """Return the loss."""
         values = dict(enumerate(batch))
         sizes: dict[int, int] = {}
         for shape, x in zip(self._shapes, batch, strict=True):
             pairs = zip(list_sizes(shape), list_sizes(getattr(x, "shape", ())), strict=True)
-            sizes |= {old: new for old, new in pairs if old != new and follows_sizes}
+            sizes |= {old: new for old, new in pairs if old != new and follows is not Sizes.NONE}
+        unused: dict[int, int] = {}
 
         def fill(x: Any) -> Any:
             if isinstance(x, Variable):
                 return x.look_up(values)
-            return sizes.get(x, x) if type(x) is int else x
+            if type(x) is not int:
+                return x
+            return unused.pop(x, x) if follows is Sizes.FIRST else sizes.get(x, x)
 
         last_uses = {number: one for one in self._statements for number in (*one.outputs, *one.inputs)}
         for one in self._statements:
             prepare(one)
+            unused = sizes.copy()
             values.update(zip(one.outputs, one.call.make(fill), strict=True))
             for number in {*one.outputs, *one.inputs} - {self._loss.number}:
                 if last_uses[number] is one:

@@ -28,7 +28,7 @@ class DatabaseWatch:
     """
 
     def __init__(self, watch: FileWatch, number: int = 0) -> None:
-        self._watch = watch
+        self.watch = watch
         self._databases = Databases(watch.journal)
         self._number = number
         self.extended: Path | None = None
@@ -45,12 +45,12 @@ class DatabaseWatch:
 
     def _may_have_rows(self, path: Path) -> bool:
         """A hidden database is that of a tool."""
-        parts = Path(self._watch.journal.name_of(path)).parts
-        return self._watch.may_be_result(path) and not any(part.startswith(".") for part in parts)
+        parts = Path(self.watch.journal.name_of(path)).parts
+        return self.watch.may_be_result(path) and not any(part.startswith(".") for part in parts)
 
     def _before_write(self, path: Path, kind: str) -> None:
         """What a loader writes is a cache."""
-        watch = self._watch
+        watch = self.watch
         is_of_loader = watch.is_loading or _is_data_worker()
         with watch.paused(), suppress(OSError):
             if is_of_loader or kind == "other":

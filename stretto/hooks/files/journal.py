@@ -63,7 +63,8 @@ class Journal:
         replayed: the same, but only since the files were last hidden.
         renamed: the present names of paths that a later start has named otherwise.
         read: the checksums of the modules and small files that the command has used.
-        left_out: the modes of the checkpoints that the run lacks, while no empty files stand for them.
+        left_out: the checkpoints that the run lacks, while no empty files stand for them. Each has its mode, and the
+            name and the inode of a file nearby, which show whether its folder is still the same.
         databases: those of SQLite that the command has written.
         boundary: when the latest finished training has ended; 0 if there is none.
     """
@@ -80,7 +81,7 @@ class Journal:
         self._former_names: dict[Path, list[Path]] = {}
         self.log_ends = LogEnds(self.folder)
         self.read: dict[Path, str] = {}
-        self.left_out: dict[Path, int] = {}
+        self.left_out: dict[Path, tuple[int, str, int]] = {}
         self.databases: set[Path] = set()
         self.boundary = 0.0
 

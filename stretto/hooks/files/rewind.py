@@ -235,14 +235,23 @@ class RunFiles:
 
     def remove_left_out(self) -> None:
         """Call it when the script has ended. Another program would take those empty files for checkpoints."""
-        for path in self.list_left_out():
-            self._journal.add("left out", path, stat.S_IMODE(path.stat().st_mode))
-            _remove(path)
+        modes = {path: stat.S_IMODE(path.stat().st_mode) for path in self.list_left_out()}
+        _remove(*modes)
+        self._note_left_out(modes)
+
+    def _note_left_out(self, modes: Mapping[Path, int]) -> None:
+        for path, mode in modes.items():
+            for nearby in islice(walk_files(next(filter(os.path.isdir, path.parents))), 1):
+                self._journal.add("left out", path, (mode, str(nearby), nearby.lstat().st_ino))
 
     def show_left_out(self) -> bool:
-        """Undo that for a later script, and return whether there are any."""
+        """Undo that for a later script, and return whether there are any. A shell may have moved their folder away."""
         self._journal.refresh()
-        missing = {path: mode for path, mode in self._journal.left_out.items() if not os.path.lexists(path)}
+        missing = {
+            path: mode
+            for path, (mode, nearby, inode) in self._journal.left_out.items()
+            if os.path.lexists(nearby) and os.lstat(nearby).st_ino == inode and not os.path.lexists(path)
+        }
         for path, mode in missing.items():
             mark_left_out(path, mode)
             self._journal.add("written", path, Written())
@@ -282,11 +291,12 @@ class RunFiles:
                 self._journal.add("written", target, Written(is_folder=True, step=one.step))
             elif not one.is_folder and not one.begins(target) and (until or not one.is_stream):
                 self._show_file(path, one, finder, target)
-                if until and not os.path.lexists(target) and (one.is_left_out or finder.is_dropped(path)):
-                    self._journal.add("left out", target, one.mode)
         for path, place in self._list_hidden().items() if until else ():
             if path not in self._journal.written and place.lstat().st_mtime < until:
                 _copy(place, path)
+        if until:
+            lacking = (path for path, one in saved.items() if one.is_left_out or finder.is_dropped(path))
+            self._note_left_out({names.translate(path): saved[path].mode for path in lacking})
 
     def _show_file(self, path: Path, saved: SavedFile, finder: VersionFinder, target: Path) -> None:
         """The version must outlast this job, although the journal of another disk may have kept it so far."""

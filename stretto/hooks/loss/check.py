@@ -189,8 +189,9 @@ class LossCheck:
         if batch.sliced is None or not is_plain:
             samples = min(batch.samples, batch.indices)
             begin = partial(self._loop.test.begin_batch, may_fill=is_plain, is_whole=batch.sliced is None)
-            self._drawn[id(content)] = partial(begin, trace, current, content, samples)
-            self._drawn[id(content)]()
+            begin(trace, current, content, samples)
+            if len(self._drawn) < self._controller.training.recipe.micro_batches and not is_plain:
+                self._drawn[id(content)] = partial(begin, trace, current, content, samples)
 
     def _on_micro_batch(self, content: object) -> None:
         """``Trainer`` draws all micro-batches of a step before it computes one."""

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from ..calls.forward_pass import ForwardPass, RepeatError, Statement, copy_inputs, list_inputs
+from ..calls.forward_pass import ForwardPass, RepeatError, Sizes, Statement, copy_inputs, list_inputs
 from ..calls.gradients import differentiate, find_leaves, gradients_aside
 from ..calls.trees import map_leaves
 from ..filling.layouts import Layout, fill_up
@@ -55,6 +55,10 @@ class MismatchError(Exception):
     """Slices do not give the gradient of their batch. The message is a clause that says how."""
 
 
+class ShapeError(MismatchError):
+    """The recorded calls raise an error on a slice."""
+
+
 class GradientComparison:
     """The comparisons for one ``loss`` of the script, after its backward pass. ``devices`` are those of its batch."""
 
@@ -66,7 +70,7 @@ class GradientComparison:
         self._devices = devices
         self._filling = filling
         self._match = match
-        self._follows_sizes = False  # The reading of the latest comparison.
+        self._follows = Sizes.NONE  # The reading of the latest comparison.
         self._noise = ConstantNoise()
         held = [p for module in forward.modules for p in nn.Module.parameters(module)]
         self._parameters = [*dict.fromkeys(p for p in (*held, *forward.older_tensors) if p.requires_grad and p.is_leaf)]
@@ -85,7 +89,7 @@ class GradientComparison:
             stack.enter_context(self._filling.without_inputs(self._forward.older_tensors))
             enter_dispatch_mode(CopiedGenerators(), stack)  # type: ignore[no-untyped-call]
             with self._forward.isolated(), self._filling.repeating(None):
-                again = self._forward.run(self._place(batch), follows_sizes=False, prepare=_restore).item()
+                again = self._forward.run(self._place(batch), follows=Sizes.NONE, prepare=_restore).item()
             is_equal = expected is None or math.isclose(again, expected, rel_tol=1e-4, abs_tol=1e-7)
             if not (is_equal or self._forward.has_hidden_dropout):
                 raise RepeatError("its forward pass gives another loss when it is repeated")
@@ -104,20 +108,20 @@ class GradientComparison:
     def compare(self, trial: TrialSlices, layout: Layout | None, *, may_resize: bool) -> None:
         """Compare slices that are filled by this ``layout``, or without one stay short.
 
-        A recording does not tell a constant from ``x.size(1)``. So if sizes differ, either reading may match.
+        A recording does not tell a constant from ``x.size(1)``. So if sizes differ, any reading may match.
 
         Raises:
             MismatchError: the gradients differ.
             RepeatError: they cannot be compared.
         """
-        readings = [False, True] if may_resize or layout is None else [False]
-        for follows_sizes in readings:
-            self._follows_sizes = follows_sizes
+        errors = []
+        for follows in list(Sizes) if may_resize or layout is None else [Sizes.NONE]:
+            self._follows = follows
             try:
                 return self._compare(trial, layout)
-            except MismatchError:
-                if follows_sizes == readings[-1]:
-                    raise
+            except MismatchError as error:
+                errors.append(type(error)(str(error)))  # (its traceback holds activations)
+        raise min(errors, key=lambda error: isinstance(error, ShapeError))
 
     def _compare(self, trial: TrialSlices, layout: Layout | None) -> None:
         learned: dict[Reference, Reference] = {}
@@ -134,7 +138,7 @@ class GradientComparison:
             except (MismatchError, torch.cuda.OutOfMemoryError):
                 raise
             except Exception as error:
-                raise MismatchError(f"its forward pass raises {type(error).__name__} on a slice") from error
+                raise ShapeError(f"its forward pass raises {type(error).__name__} on a slice") from error
             if all(math.isfinite(_measure(part)) for part in parts):
                 self._judge(whole, parts)
                 for reference, twin in learned.items() if layout is not None else ():
@@ -154,7 +158,7 @@ class GradientComparison:
             with self._forward.isolated(), self._filling.repeating(fill):
                 inputs = self._place(batch)
                 begun = self._read_clock()
-                loss = self._forward.run(inputs, follows_sizes=self._follows_sizes, prepare=_restore)
+                loss = self._forward.run(inputs, follows=self._follows, prepare=_restore)
                 self._filling.pause()
                 differentiate(loss, 1.0)
                 return self._read_clock() - begun
@@ -218,7 +222,7 @@ class GradientComparison:
 
     def _run(self, batch: Any) -> Tensor:
         inputs = self._place(batch)
-        loss = self._forward.run(inputs, follows_sizes=self._follows_sizes, prepare=_restore_without_statistics)
+        loss = self._forward.run(inputs, follows=self._follows, prepare=_restore_without_statistics)
         self._filling.pause()
         return loss
 

@@ -7,6 +7,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
+from ..calls.forward_pass import RepeatError
 from ..shared.torch_internals import TorchDispatchMode, name_arguments, name_operation
 
 _VALUE: Final = 0.618
@@ -59,12 +60,17 @@ class ConstantNoise(TorchDispatchMode):
 
 
 class CopiedGenerators(TorchDispatchMode):
-    """A dispatch mode that leaves the script's own generators as they are, wherever it keeps them."""
+    """A dispatch mode that leaves the script's own generators as they are, wherever it keeps them.
+
+    It also refuses collectives, which the other ranks need not repeat at the same time.
+    """
 
     supports_higher_order_operators = True
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
+        if getattr(func, "namespace", "").strip("_").startswith("c10d"):
+            raise RepeatError("its forward pass communicates with other ranks")
         if (generator := kwargs.get("generator")) is not None:
             kwargs = kwargs | {"generator": torch.Generator(generator.device).set_state(generator.get_state())}
         return func(*args, **kwargs)

@@ -23,7 +23,7 @@ from ..intercept import points
 from ..shared.features import Feature
 from ..shared.torch_internals import without_modes
 from ..shared.unrecorded import unrecorded
-from .comparison import INNER_SUM, GradientComparison, MismatchError
+from .comparison import INNER_SUM, GradientComparison, MismatchError, ShapeError
 from .findings import Findings
 from .row_search import DRAWS_AHEAD, NO_ROWS, RowSearch
 from .trace import Trace
@@ -178,8 +178,11 @@ class LoopTest:
                 self._compare(findings, forward, loss, ordinal, self._batch)
                 reference.unchecked = ""
         except MismatchError as error:
-            reference.unchecked = str(error)
-            findings.fill_obstacle = findings.fill_obstacle or str(error)
+            # The script's own code has just run on a slice, so only the recording can be at fault for that.
+            is_of_recording = isinstance(error, ShapeError) and self._batch is not None and not self._batch.is_whole
+            if reference.unchecked or not is_of_recording:
+                reference.unchecked = str(error)
+                findings.fill_obstacle = findings.fill_obstacle or str(error)
         except Exception as error:  # (the script's own code may raise anything)
             is_explained = isinstance(error, RepeatError)
             if reference.unchecked or (is_explained and loss.isfinite() and loss):

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from ..files.journal import Written
 from ..files.processes import CommandProcess
-from ..files.programs import find_files_of_call
+from ..files.programs import find_files_of_call, removes_files
 from ..files.saved_versions import is_wrong, mark_wrong
 from ..files.undo_log import resolve, walk_files
 from ..intercept import points
@@ -25,7 +25,6 @@ from ..shared.import_watch import when_imported
 from ..shared.logging import logger
 
 _NO_FILES: Final[dict[str, Any]] = {"files": {}, "time": math.inf}
-_REMOVAL: Final = re.compile(r"\W*rm\b")
 
 
 class SavedFiles:
@@ -68,8 +67,8 @@ class SavedFiles:
         """This process may look for the checkpoints of an earlier one, as to evaluate or to average them."""
         with self._watch.paused():
             has_any = self._process.files.show_left_out()
+        self._follow_wrong_files()  # (a launcher may have shown them)
         if has_any:
-            self._follow_wrong_files()
             atexit.register(self._on_exit)
 
     def _write(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
@@ -118,10 +117,9 @@ class SavedFiles:
     def _following(self, args: Any, kwargs: Any) -> AbstractContextManager[None]:
         if self._watch.is_paused or not (paths := find_files_of_call(args, kwargs, self._watch.list_written)):
             return nullcontext()
-        command = args[0] if args else kwargs.get("args", kwargs.get("command"))
         paths = dict.fromkeys(self._watch.list_written_in(paths), False) | paths
         for path in paths:
-            if not (_REMOVAL.match(str(command)) and is_left_out(path)):
+            if not (is_left_out(path) and removes_files(args, kwargs)):
                 self._before_read(path)
         return self._watch.following(paths)
 

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from torch import Tensor
 
 from ..calls.call import is_ordinary
-from ..calls.forward_pass import ForwardPass, copy_inputs, list_devices, list_inputs
+from ..calls.forward_pass import ForwardPass, Sizes, copy_inputs, list_devices, list_inputs
 from ..calls.gradients import differentiate, gradients_aside
 from ..data.passes import Pass
 from ..data.rank_data import RankData
@@ -110,24 +110,24 @@ class WholeBatch:
             gradients_aside(parameters_of(self._rank.optimizers)) as gradients,
             suppress(Exception),
         ):
-            follows_sizes = next(x for x in (False, True) if self._reproduces(forward, own, gradients, follows_sizes=x))
+            follows = next(one for one in Sizes if self._reproduces(forward, own, gradients, one))
             whole = self._data.load_whole_batch(own.of_pass)
             placed = copy_inputs(list_inputs(whole), list_devices(own.inputs))
             with forward.isolated(), self._filling.taking_over(whole):
-                if (loss := forward.run(placed, follows_sizes=follows_sizes)).isfinite():
+                if (loss := forward.run(placed, follows=follows)).isfinite():
                     gradients.update(self._take_gradients(loss))
                     return loss.item()
         return None
 
     def _reproduces(
-        self, forward: ForwardPass, own: _Slice, gradients: dict[Tensor, Tensor | None], *, follows_sizes: bool
+        self, forward: ForwardPass, own: _Slice, gradients: dict[Tensor, Tensor | None], follows: Sizes
     ) -> bool:
         filled = self._filling.batch
         with forward.isolated(), self._filling.repeating(None if filled is None else filled.fill):
             for owner, state in zip(list_generator_owners(), own.generators, strict=True):
                 owner.set_rng_state(state)
             try:
-                loss = forward.run(copy_inputs(own.inputs, list_devices(own.inputs)), follows_sizes=follows_sizes)
+                loss = forward.run(copy_inputs(own.inputs, list_devices(own.inputs)), follows=follows)
             except (RuntimeError, ValueError, IndexError):  # (a size does not fit)
                 return False
             self._filling.pause()

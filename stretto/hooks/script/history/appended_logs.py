@@ -170,7 +170,11 @@ class AppendedLogs:
         return found is not None and found.step is not None and self._step <= found.step and self._is_catching_up()
 
     def _drop_repeated(self, log: Path, data: bytes) -> bytes:
-        if not has_events(log) and self._is_repeated(log) and b"Traceback" not in data:
+        """``past/output.py`` keeps a replay from printing, and lets its last words pass."""
+        is_output = any(one.path == log for one in self._redirections)
+        if b"Traceback" in data:
+            self._repeated.pop(log, None)
+        elif not (is_output or has_events(log)) and self._is_repeated(log):
             return b""
         return self._repeated[log].add(data) if log in self._repeated else data
 
