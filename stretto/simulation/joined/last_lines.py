@@ -37,7 +37,8 @@ def check_last_lines(lines: Sequence[str], observer: Observer, faults: int) -> T
         _check_lacking_steps(text, observer, final, is_calm=is_calm)
         if training.is_divided:
             _check_tally(text, observer, final, is_calm=is_calm)
-    has_spares = any(own.is_behind for own in observer.snapshots[-1].state.replicas.values())
+    state = observer.snapshots[-1].state
+    has_spares = state.use.trainer is not None or any(own.is_behind for own in state.replicas.values())
     if is_calm and training.is_divided and not has_spares and ("lacks" in text or "all machines have" not in text):
         raise InvariantError("nothing has failed, but not all machines have a model with all steps")
     return final

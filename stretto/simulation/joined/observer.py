@@ -102,9 +102,14 @@ class Observer:
         self._check_turns(own)
 
     def on_missing_copy(self, name: str) -> None:
-        """A spare gets its first copy in a round. The training may begin again only if none has made one."""
+        """A spare gets its first copy in a round. The training may begin again only if none has made one.
+
+        The spares of a machine that has begun again alone get no weights in a round, and fetch their copies later.
+        """
         empty = RunState()
-        histories = (self._by_machine[other] for other in self.last_met[name])
+        histories = [self._by_machine[other] for other in self.last_met[name]]
+        if any(x.state.earlier_steps for history in histories for x in history):
+            return
         if any(len({x.state.round for x in history if x.state != empty}) > 1 for history in histories):
             raise InvariantError("no machine has a copy, although a spare has made a round")
 
