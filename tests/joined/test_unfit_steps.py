@@ -62,6 +62,11 @@ def test_any_other_batches_stay_whole(train, loop, arguments):
     assert rows == 8 and "do not add up to that of their batch" in said
 
 
+def test_a_counter_of_samples_makes_one_machine_begin_again(train):
+    said, _ = train("lightning", counts=True)
+    assert "begins the training again alone" in said and "Model.samples counts only the samples of a slice" in said
+
+
 def test_a_state_that_changes_with_each_micro_batch_makes_one_machine_begin_again(train):
     said, _ = train("lightning_with_codebook")
     assert "begins the training again alone" in said and "Model.center changes with each micro-batch" in said

@@ -47,7 +47,7 @@ def trainer(ignores_padding=True, accumulate=1):
     torch.save({"weights": model.state_dict(), "rows": rows[-1]}, f"{MACHINE}.pt")
 
 
-def lightning(centers=False, strategy="auto", is_manual=False):
+def lightning(centers=False, strategy="auto", is_manual=False, counts=False):
     """With ``centers``, the model subtracts the mean of its batch in NumPy."""
     import lightning
 
@@ -57,6 +57,7 @@ def lightning(centers=False, strategy="auto", is_manual=False):
             self.automatic_optimization = not is_manual
             self.layer = nn.Linear(5, 1)
             self.rows = []
+            self.steps = self.samples = 0
 
         def forward(self, x):
             return self.layer(x - torch.from_numpy(x.numpy().mean(0)) * centers)
@@ -64,6 +65,8 @@ def lightning(centers=False, strategy="auto", is_manual=False):
         def training_step(self, batch, _):
             x, y = batch
             self.rows.append(len(x))
+            self.steps += 1
+            self.samples += len(x) * counts
             loss = nn.functional.mse_loss(self(x), y)
             self.log("samples", float(len(x)), on_step=False, on_epoch=True, reduce_fx="sum")
             if is_manual:
@@ -81,6 +84,7 @@ def lightning(centers=False, strategy="auto", is_manual=False):
     quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
     fitter = lightning.Trainer(max_epochs=1, accelerator="cpu", devices=1, strategy=strategy, **quiet)
     fitter.fit(model, loader)
+    assert model.samples == 8 * STEPS * counts
     assert len(model.rows) == STEPS and (is_manual or fitter.callback_metrics["samples"] == 8 * STEPS)
     torch.save({"weights": model.state_dict(), "rows": model.rows[-1]}, f"{MACHINE}.pt")
 

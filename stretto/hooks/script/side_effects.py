@@ -1,4 +1,4 @@
-"""Notices if a micro-batch changes anything but the gradients. A machine that skips it would miss that change."""
+"""Notices if a micro-batch changes anything but the gradients. A machine that skips or slices it would miss that."""
 
 from __future__ import annotations
 
@@ -35,12 +35,17 @@ class SideEffects:
         self._before: dict[tuple[str, object], object] = {}
         self._step = -1
         self._steps = 0
+        self._counters: dict[str, int] = {}
+        self._whole_increments: dict[str, int] = {}
 
     @unrecorded
     def before_micro_batch(self, owner: object) -> None:
         """``owner`` is the object whose ``training_step`` computes it, if there is one."""
         self._before = {}
         controller = self._controller
+        self._owner = owner
+        step = controller.counter.current_step
+        self._counters = read_counters(owner) if step.bit_count() <= 2 or not step % _LONGEST_PAUSE else {}
         if controller.counter.completed_steps == self._step or controller.training.recipe.micro_batches == 1:
             return
         self._step = controller.counter.completed_steps
@@ -48,7 +53,6 @@ class SideEffects:
         self._recipe = controller.training.recipe
         is_due = self._steps.bit_count() == 1 or self._steps % _LONGEST_PAUSE == 0
         if is_due and self._steps > 1 and controller.training.deviation is None:
-            self._owner = owner
             self._before = dict(self._read())
 
     @unrecorded
@@ -62,9 +66,22 @@ class SideEffects:
             changed = (key[0] for key in find_changes(self._before, dict(self._read())) if key in self._before)
             if name := next(changed, None):
                 self._controller.training.note_deviation(because(Cause.CHANGES_WITH_MICRO_BATCHES, name))
+        if self._counters:
+            self._compare_increments()
         if not may_go_on:
             self._before = {}
             self._owner = None
+
+    def _compare_increments(self) -> None:
+        """A counter that a slice raises by another number than a whole batch does follows the samples."""
+        now = read_counters(self._owner)
+        increments = {name: now[name] - old for name, old in self._counters.items() if now.get(name, old) > old}
+        self._counters = {}
+        if self._controller.work.sliced is None:
+            self._whole_increments |= increments
+        elif name := next((one for one, x in increments.items() if self._whole_increments.get(one, x) != x), None):
+            clause = f"{type(self._owner).__name__}.{name} counts only the samples of a slice"
+            self._controller.training.note_deviation(because(Cause.INEXACT_SLICES, clause))
 
     def _read(self) -> Iterator[tuple[tuple[str, object], object]]:
         for name, number in read_counters(self._owner).items():

@@ -72,6 +72,8 @@ class StepLogs:
     @contextmanager
     def computing(self, index: int) -> Iterator[None]:
         """Surround each of this machine's micro-batches with it."""
+        if count_ranks() > 1 and self._controller.all_reduce.is_needed and self._controller.syncs.has_synced:
+            self._controller.training.note_estimates("each machine has several ranks")
         if not (self.are_shared and self._controller.all_reduce.is_needed):
             yield
             return
