@@ -59,6 +59,7 @@ def test_a_job_that_is_stopped_in_the_middle_of_a_turn_goes_on_there():
         ("20270109_155221", "20270110_010203"),
         ("Sat 09 Jan 2027 03:52:21 PM UTC", "Sun 10 Jan 2027 01:02:03 AM UTC"),
         ("1799509941", "1799542923"),
+        ("took 3051 s", "took 0 s"),
     ],
 )
 def test_a_line_keeps_the_time_of_its_first_start(first, second):
@@ -87,6 +88,12 @@ def test_a_log_that_the_script_empties_gets_all_its_lines_again():
     start("---\n", "---\n", empties=True)
     start("---\n", "---\n", "---\n", empties=True)
     assert LOG.read_text() == "---\n" * 3
+
+
+def test_a_header_that_only_a_new_log_gets_displaces_no_line():
+    start("header\nbegins\n", "fold 1\n")
+    start("begins\n", "fold 1\n", "fold 2\n")
+    assert LOG.read_text() == "header\nbegins\nfold 1\nfold 2\n"
 
 
 def test_a_script_that_skips_a_finished_fold_loses_no_line_of_the_next_one():
@@ -131,6 +138,7 @@ def test_a_process_that_another_one_has_started_does_not_begin_a_turn():
         ('for fold in 1 2; do echo a >> "fold_${fold}_$(date +%s).txt"; done', "fold_*_*.txt"),
         ('cd "$(dirname "$0")"\necho a >> log.txt', "scripts/log.txt"),
         ("cd runs && echo a >> $JOB.txt", "runs/7.txt"),
+        ("(cd runs/fold$fold && echo a >> log.txt)", "runs/fold*/log.txt"),
         ("sh scripts/inner.sh", "inner.txt"),
     ],
 )

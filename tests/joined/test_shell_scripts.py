@@ -42,17 +42,20 @@ def behind_shell(jobs, text, *arguments):
     return training
 
 
-def test_a_sweep_has_each_of_its_results_once(jobs):
-    sweep = """
+@pytest.mark.parametrize("skips", [False, True], ids=["plain", "skips its finished folds"])
+def test_a_sweep_has_each_of_its_results_once(jobs, skips):
+    sweep = f"""
         echo "sweep begins" >> results.txt
         for fold in 1 2; do
+            {'grep -q "fold $fold" results.txt && continue' * skips}
             train $fold > /dev/null
             echo "fold $fold: $(echo 0.9)" >> results.txt
         done
     """
     training = behind_shell(jobs, sweep)
     training.finish(Stop(1.6, "power cut"))
-    assert "training 1 of this command had finished" in training.said
+    assert ("training 1 of this command had finished" in training.said) != skips
+    assert "continues" in training.said and "runs again" not in training.said
     assert (training.project / "results.txt").read_text() == "sweep begins\nfold 1: 0.9\nfold 2: 0.9\n"
 
 

@@ -68,9 +68,10 @@ class CommandProcess:
         self.is_child = _VARIABLE in os.environ and any("from multiprocessing" in word for word in sys.orig_argv[:4])
         self._is_first_rank = os.environ.get("RANK", "0") == "0"
         self.name = os.environ[_VARIABLE] = os.environ[_VARIABLE] if self.is_child else self._choose_name()
+        finished = self.attachments.read(attachments.FINISHED) or []
+        self._passed_over = self._pass_over(finished) if config.is_only_machine else []
         others = {name for name in os.listdir(self._marks) if name.startswith(_TRAINED)} - {_TRAINED + self.name}
         self.number = len(others) if config.is_only_machine else 0
-        finished = self.attachments.read(attachments.FINISHED) or []
         self.is_finished = self.number < len(finished)
         self.is_later = self.number > 0 and any((self._marks / name).stat().st_size for name in others)
         self.is_known = self.is_finished and finished[self.number] == self.name
@@ -89,6 +90,17 @@ class CommandProcess:
         """The arguments name it, and its number among the processes with these arguments."""
         return self._count(f"{crc32(ascii(sys.orig_argv[1:]).encode()):08x}")
 
+    def _pass_over(self, finished: list[str]) -> list[str]:
+        """Count the earlier trainings that the shell script has skipped by itself, and return their names."""
+        if not finished:
+            return []
+        names: list[str] = [*finished, (self.attachments.read(attachments.FILES) or {}).get("process", "")]
+        earlier = names[: names.index(self.name)] if self.name in names else []
+        counted = sum(name.startswith(_TRAINED) for name in os.listdir(self._marks))
+        for name in (skipped := earlier[counted:]):
+            (self._marks / f"{_TRAINED}{name}").touch()
+        return skipped
+
     def _choose_seed(self) -> int:
         """Processes need different ones. Their arguments do not count, since those may have a date."""
         machine = (self.attachments.read(attachments.FIRST_START) or {}).get("machine", 0)
@@ -106,6 +118,9 @@ class CommandProcess:
 
     def install(self) -> None:
         interrupt_shell(self._config.journal)
+        for name in self._passed_over:
+            if left := self.attachments.read(f"{attachments.PROCESS}-{name}"):
+                self.files.show(left["files"], until=left["time"])
         if self.is_known and not self.is_child:
             self._skip()
         if not self.is_child:

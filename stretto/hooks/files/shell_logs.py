@@ -2,8 +2,8 @@
 
 No hook runs in a shell, so a restarted one appends its lines again. But it appends them in its *turns*: before, between
 and after its Python processes. The arguments of the process before it name a turn. At its end, a new line is removed if
-that turn of an earlier start has appended the same one in the same place, and if the log still has that. Dates and
-times do not count.
+that turn of an earlier start has appended the same one, and if the log still has that. Dates, times and durations do
+not count.
 
 Nothing is hidden, so other jobs may append to such a log too. In doubt, a line stays.
 """
@@ -16,12 +16,13 @@ import json
 import os
 import re
 import sys
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cache
 from glob import iglob
-from itertools import takewhile, zip_longest
+from itertools import takewhile
 from pathlib import Path
 from typing import BinaryIO, Final
 from zlib import crc32
@@ -32,6 +33,7 @@ _TIME: Final = re.compile(
     rb"(?<![\d.:])([01]\d|2[0-3]):[0-5]\d:[0-5]\d([.,]\d+)?( [AP]M)?"
     rb"|(?<![\d.])(20\d\d([-/]?\d\d){2}([T_ -]?\d\d([-:]?\d\d){1,2})?|1[7-9]\d{8})(?!\d)"
     rb"|\b(Mon|Tue|Wed|Thu|Fri|Sat|Sun),? +(\w{3} +\d\d?|\d\d? +\w{3})"
+    rb"|\d+(\.\d+)? ?(s|secs?|seconds|min|minutes)\b"
 )
 
 
@@ -140,16 +142,19 @@ def _remove_repeated(log: BinaryIO, start: int, pieces: list[list[int]]) -> list
         return piece[1] <= start and crc32(read(piece[0], piece[1])) == piece[2]
 
     pieces = list(takewhile(is_there, pieces))
-    earlier = [line for first, end, _ in pieces for line in read(first, end).splitlines(keepends=True)]
+    lines = (line for first, end, _ in pieces for line in read(first, end).splitlines(keepends=True))
+    earlier = Counter(_TIME.sub(b"", line) for line in lines)
     log.seek(start)
-    lines = (added := log.read()).splitlines(keepends=True)
-    pairs = zip_longest(lines, earlier[: len(lines)], fillvalue=b"")
-    kept = b"".join(line for line, former in pairs if not former or _TIME.sub(b"", line) != _TIME.sub(b"", former))
-    if kept != added:
-        _replace_end(log, start, kept)
-    if new := b"".join(lines[len(earlier) :]):
-        end = start + len(kept)
-        pieces.append([end - len(new), end, crc32(new)])
+    added = log.read()
+    new = bytearray()
+    for line in added.splitlines(keepends=True):
+        earlier[key := _TIME.sub(b"", line)] -= 1
+        if earlier[key] < 0:
+            new += line
+    if new != added:
+        _replace_end(log, start, bytes(new))
+    if new:
+        pieces.append([start, start + len(new), crc32(new)])
     return pieces
 
 

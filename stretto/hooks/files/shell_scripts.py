@@ -64,7 +64,7 @@ def find_appended(command: Sequence[str], environ: Mapping[str, str]) -> list[st
         if found["name"]:
             variables[found["name"]] = _expand(found["value"], variables)
         elif found["folder"]:
-            folders.add(_expand(found["folder"], variables).strip("*"))
+            folders.add(_expand(found["folder"], variables))
         elif os.path.basename(log := _expand(found["log"], variables)).strip("*"):
             logs |= {log, log.removeprefix("*/")}
     paths = {os.path.abspath(os.path.join(folder, log)) for folder in folders for log in logs}

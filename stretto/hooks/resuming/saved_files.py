@@ -133,6 +133,7 @@ class SavedFiles:
         self._flush()
         with self._watch.paused():
             save = self._process.files.describe_save() | {"maps": self._watch.maps.describe()}
+            save["process"] = self._process.name
             self._process.attachments.write(attachments.FILES, save)
 
     # The replay
