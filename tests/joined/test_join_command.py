@@ -77,7 +77,7 @@ def run_python(tmp_path, code, *folders):
     """Run code as a process of a command under ``stretto join``, without installed packages."""
     path = os.pathsep.join(map(str, (command._STARTUP, *folders)))
     environ = {
-        "STRETTO_JOIN": '{"Settings": {"undo_log": null, "resume": null, "first_steps": null}}',
+        "STRETTO_JOIN": '{"Settings": {"undo_log": null, "resume": null, "first_steps": null, "journal": null}}',
         "PYTHONPATH": path,
     }
     code = f"import sitecustomize; {code}"

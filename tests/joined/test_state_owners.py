@@ -19,7 +19,7 @@ DIVISION_NAMES = {
     *(type(division).__name__ for division in DIVISIONS.values()),
     *("DIVISIONS", "SharedSteps", "DividedEpochs"),
 }
-OTHER_VALUES = {"status", "report", "row", "plan", "self", "order", "profile.last"}
+OTHER_VALUES = {"status", "report", "row", "plan", "self", "order", "profile.last", "self.first"}
 """Variables of other types, which have a field or two in common with these states."""
 
 

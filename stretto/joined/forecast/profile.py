@@ -6,6 +6,8 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import Final, NamedTuple
 
+from msgspec import structs
+
 from stretto.hooks.messages.data import DataState
 from stretto.hooks.messages.rounds import StepParts
 from stretto.hooks.settings import Options
@@ -91,7 +93,7 @@ class ScriptProfile:
 
     def division_on(self, machines: int) -> Division:
         """Return the division that a run on this number of machines would choose."""
-        report = replace(self.first, deviation=self.last.deviation)
+        report = structs.replace(self.first, deviation=self.last.deviation)
         return predict_division(self.options, machines, Participant(0, self.first_step, report))
 
     @property
