@@ -60,9 +60,9 @@ def test_all_machines_skip_the_batch_that_one_skips_and_evaluate_all_samples(che
     check(habits=("skips", "evaluates on its loader"), workers=2)
 
 
-def test_a_tensor_that_each_machine_has_made_of_its_own_slices_ends_them(check):
+def test_a_tensor_that_each_machine_has_made_of_its_own_slices_makes_one_machine_begin_again(check):
     said = check(habits=("prior",), samples=198)
-    assert "differs by machine" in said and "It matches" not in said
+    assert "differs by machine" in said and "It matches the script running alone" in said
 
 
 def test_a_guard_that_begins_after_the_test_also_holds_for_all_machines(check):
