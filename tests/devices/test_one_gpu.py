@@ -78,7 +78,7 @@ class Observer:
             Path("step").write_text(str(step))
         elif (self.machine, step) == (self.victim, FAILING_STEP):
             self.write_peak()
-            Path("died").touch()
+            os.mkfifo("died")  # (a restart would hide a regular file)
             os.kill(os.getpid(), 9)
         elif self.waits and Path("died").exists():
             other = read_step_of_other()

@@ -33,7 +33,7 @@ def train(machine):
         if epoch == 0:
             best = copy.deepcopy(model.state_dict())
         if epoch == 2 and machine != "alone" and not Path("died").exists():
-            Path("died").touch()
+            os.mkfifo("died")  # (a restart would hide a regular file)
             write_peak()
             os._exit(9)
     torch.save([x.cpu() for state in (best, model.state_dict()) for x in state.values()], f"{machine}.pt")

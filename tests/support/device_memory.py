@@ -7,7 +7,6 @@ that a small model suffices to show what grows with the model.
 from __future__ import annotations
 
 import atexit
-import json
 import os
 from collections.abc import Callable
 from importlib import import_module
@@ -58,15 +57,20 @@ def watch_memory(model: nn.Module, machine: str) -> Callable[[], None]:
 
     def write() -> None:
         peak = torch.accelerator.max_memory_allocated() if IS_REAL else torch.ops.standin.pop_peak()
-        Path(f"{machine}-{os.getpid()}.peak").write_text(json.dumps(peak))
+        os.mkfifo(f"{machine}-{os.getpid()}.{peak}.peak")  # (a restart would hide a regular file)
 
     return atexit.register(write)
 
 
 def find_added_memory(folder: Path) -> dict[str, int]:
     """Return, for each process of the machines, by how many bytes its peak exceeds that of the script alone."""
-    alone = max(json.loads(path.read_text()) for path in folder.glob("alone-*.peak"))
-    return {path.stem: json.loads(path.read_text()) - alone for path in sorted(folder.glob("[0-9]-*.peak"))}
+    alone = max(_read_peaks(folder, "alone").values())
+    return {process: peak - alone for process, peak in _read_peaks(folder, "[0-9]").items()}
+
+
+def _read_peaks(folder: Path, machines: str) -> dict[str, int]:
+    names = sorted(path.stem.split(".") for path in folder.glob(f"{machines}-*.peak"))
+    return {process: int(peak) for process, peak in names}
 
 
 def assert_within_budget(folder: Path, processes: int) -> None:
