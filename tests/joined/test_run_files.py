@@ -228,6 +228,20 @@ def test_a_shared_log_gets_only_the_lines_that_it_lacks():
     assert [end.add(data) for data in (b"2\n", b"3", b"\n4\n5", b"\n6\n")] == [b"", b"", b"5", b"\n6\n"]
 
 
+@pytest.mark.parametrize("foreign", [b"", b"x\n", b"of another job\n"])
+@pytest.mark.parametrize(("is_piped", "written"), [(False, 2), (False, 3), (True, 1), (True, 2), (True, 3)])
+def test_lines_that_a_kill_keeps_from_a_log_do_not_count_as_written(script, is_piped, written, foreign):
+    (log := Path("log.txt").resolve()).write_bytes(b"earlier\n")
+    script.watch._note(log, is_stream=True, is_appended=True)
+    with log.open("ab", buffering=0) as file:
+        for step in (1, 2, 3):
+            script.watch._append(log, file.write if step <= written else len, b"step %d\n" % step, is_piped=is_piped)
+        file.write(foreign)
+    script.files.hide({}, time.time(), ())
+    assert script.journal.log_ends.read(log).most_lines == written
+    assert script.journal.written[log].is_shared == bool(foreign)
+
+
 @pytest.mark.parametrize("command", ["cp 'a b' copies && ls", ["cp", "a b", "copies"], ["sh", "-c", 'cp "a b" copies']])
 def test_the_files_that_a_program_gets_include_the_copy_in_a_folder(script, command):
     os.mkdir("copies")

@@ -9,7 +9,8 @@ from __future__ import annotations
 import os
 import re
 from contextlib import suppress
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
 from typing import Final
 from zlib import crc32
@@ -39,11 +40,13 @@ class LogEnd:
         size: of the log; -1 if it is not known.
         lines: how many the command has appended up to its present step.
         most_lines: how many of its lines the log has.
+        unconfirmed: the last bytes before ``size``. They are noted before they are written, so a kill may lose them.
     """
 
     size: int = -1
     lines: int = 0
     most_lines: int = 0
+    unconfirmed: bytes = b""
 
     def has_foreign_lines(self, size: int) -> bool:
         return 0 <= self.size < size
@@ -55,6 +58,23 @@ class LogEnd:
         self.lines += data.count(b"\n")
         self.most_lines = max(self.most_lines, self.lines)
         return b"" if is_behind else new
+
+    def expect(self, data: bytes, size: int, *, is_piped: bool) -> None:
+        """Note that these bytes are about to reach a log of this size. ``tee`` may not have written earlier ones."""
+        in_pipe = max(0, self.size - size) if is_piped else 0
+        self.unconfirmed = (self.unconfirmed[-in_pipe:] if in_pipe else b"") + data
+        self.size = size + in_pipe + len(data)
+
+    def confirm(self, log: Path) -> None:
+        """Stop counting the bytes that have never reached the log. The command must have ended."""
+        with log.open("rb") as file:
+            file.seek(max(0, self.size - len(self.unconfirmed)))
+            found = file.read(len(self.unconfirmed))
+        agreements = (one == other for one, other in zip(found, self.unconfirmed, strict=False))
+        lost = self.unconfirmed[sum(takewhile(bool, agreements)) :]
+        self.size -= len(lost)
+        self.most_lines -= lost.count(b"\n")
+        self.unconfirmed = b""
 
 
 class LogEnds:
@@ -68,12 +88,15 @@ class LogEnds:
 
     def read(self, log: Path) -> LogEnd:
         with suppress(OSError, ValueError):
-            return LogEnd(*map(int, self._file_of(log).read_bytes().split()))
+            head, _, rest = self._file_of(log).read_bytes().partition(b"\n")
+            size, lines, most_lines, *length = map(int, head.split())
+            return LogEnd(size, lines, most_lines, rest[: sum(length)])
         return LogEnd()
 
     def write(self, log: Path, end: LogEnd) -> None:
         with open(os.open(self._file_of(log), os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
-            file.write(b"%20d %20d %20d" % astuple(end))
+            head = b"%20d %20d %20d %20d\n" % (end.size, end.lines, end.most_lines, len(end.unconfirmed))
+            file.write(head + end.unconfirmed)
 
     def note_size(self, log: Path, size: int) -> None:
         """From now on, only what exceeds this size is foreign. With -1, the next size that the command finds counts."""

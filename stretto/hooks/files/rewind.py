@@ -154,6 +154,7 @@ class RunFiles:
         self._return_hidden()  # (from a job whose journal is lost)
         for log in filter(os.path.isfile, self._list_logs()):
             end = journal.log_ends.read(log)
+            end.confirm(log)
             if end.has_foreign_lines(log.stat().st_size):
                 journal.add("written", log, Written(is_shared=True))
             journal.log_ends.write(log, LogEnd(end.size, 0, end.most_lines))

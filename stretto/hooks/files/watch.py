@@ -328,7 +328,7 @@ class FileWatch:
                 return len(data)
             lacking = end.add(bytes(data))
             new = lacking if is_shared else data
-            end.size = max(size, end.size if is_piped else 0) + len(new)  # (tee may not have written all yet)
+            end.expect(bytes(new), size, is_piped=is_piped)
             journal.log_ends.write(path, end)
         return len(data) - len(new) + write(new)
 
