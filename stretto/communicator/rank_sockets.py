@@ -46,8 +46,9 @@ class RankSocket:
             self._carry_out(request)
 
     def _reply(self, arrived: Arrived) -> None:
+        """It follows what is queued for other machines, which would wait while the woken rank takes the core."""
         self._unsent += encode_frame(arrived)
-        self._write()
+        self._loop.call_soon(self._write)
 
     def _write(self) -> None:
         """A long reply must not wait for a rank that computes, or that sends a long request itself."""
