@@ -89,11 +89,12 @@ class TileCodec:
 
     def decode(self, summands: Sequence[Sections], out: Values, factor: float = 1.0) -> None:
         """Write the sum of the summands, in their order, times ``factor``."""
+        multiplier = _constant(factor, torch.float64 if self._precision.is_double else torch.float32)
         for chunk, part, *sections in zip(self._find_chunks(), self._parts, *map(self._split, summands), strict=True):
             flat = chunk.values.find_vector(out[part])
             chunk.add(sections, flat)
             if factor != 1:
-                flat.mul_(factor)
+                flat.mul_(multiplier)
             if flat is chunk.values.flat:
                 chunk.values.copy_to(out[part])
 
@@ -106,7 +107,7 @@ class TileCodec:
     def _split(self, sections: Sections) -> Iterator[Sections]:
         """Return the sections of each chunk."""
         by_section = zip(sections, self._sizes_by_section, strict=False)
-        parts = [x.split_with_sizes(sizes) if len(x) else [x] * len(sizes) for x, sizes in by_section]
+        parts = [x.split_with_sizes(sizes) if any(sizes) else [x] * len(sizes) for x, sizes in by_section]
         return zip(*parts, strict=True)
 
     def _find_chunks(self) -> list[_ExactChunk | _QuantizedChunk]:
@@ -146,12 +147,15 @@ def _divide_into_chunks(tiles: Tiles, precision: Precision, *, is_cpu: bool) -> 
 
 
 def _checksum(flat: Tensor) -> list[Tensor]:
-    """An edit goes unseen only if it keeps the sum of the bits in each row and in each column."""
+    """An edit goes unseen only if it keeps the sum of the bits in each row and in each column.
+
+    The rows come first, since a CPU fetches them from memory twice as fast as the columns.
+    """
     words = flat.view(torch.int32)
-    rest = len(words) % _CHECKSUM_COLUMNS
-    rows, last = words.split_with_sizes([len(words) - rest, rest])
-    rows = rows.view(-1, _CHECKSUM_COLUMNS)
-    return [rows.sum(0, dtype=torch.int32), rows.sum(1, dtype=torch.int32), last.clone()]
+    count, rest = divmod(words.numel(), _CHECKSUM_COLUMNS)
+    rows, last = words.split_with_sizes([count * _CHECKSUM_COLUMNS, rest])
+    rows = rows.view(count, _CHECKSUM_COLUMNS)
+    return [rows.sum(1, dtype=torch.int32), rows.sum(0, dtype=torch.int32), last.clone()]
 
 
 class _Values:
