@@ -115,6 +115,21 @@ def test_the_recording_of_a_slice_computes_the_loss_of_a_whole_batch():
         torch.testing.assert_close(forward.run([whole], follows=Sizes.ALL), model(whole).square().mean())
 
 
+def test_the_recording_has_room_for_the_loss_after_zero_grad_of_thousands_of_tensors():
+    weights = [nn.Parameter(torch.ones(1)) for _ in range(3000)]
+    optimizer = torch.optim.SGD(weights)
+    for p in weights:
+        p.grad = torch.ones(1)
+    with patches_are_undone():
+        recording = Recording([x := torch.ones(4)])
+        try:
+            optimizer.zero_grad()
+            forward = recording.find_pass((x * weights[0]).sum())
+        finally:
+            recording.close()
+        assert forward.run([2 * x], follows=Sizes.NONE) == 8
+
+
 def test_a_deferred_micro_batch_is_computed_only_when_the_script_reads_it():
     model, state, computed = nn.Linear(3, 1), ForwardState(nullcontext, Shortcuts(), print), []
     model.register_forward_pre_hook(lambda *_: computed.append(1))

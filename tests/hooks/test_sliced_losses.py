@@ -37,6 +37,7 @@ from stretto.hooks.loss.labels import MIXED, StorageLabels
 from stretto.hooks.loss.rules import Operation, label_result
 from stretto.hooks.shared.errors import UsageError
 from stretto.hooks.shared.reasons import Cause
+from stretto.hooks.shared.torch_internals import innermost_dispatch_mode
 
 UNCOMPARED = ("CTC", "in place", "reentrant checkpoint", "tokens counted in Python")
 """A recording of these cannot be repeated with fewer samples."""
@@ -351,3 +352,16 @@ def test_the_further_results_of_cudnn_mix_no_samples():
     ctc = Operation("cudnn_ctc_loss", torch.ops.aten._cudnn_ctc_loss.default, {}, [x], torch.Tensor.byte)
     assert not label_result(rnn, torch.zeros(99)).any()
     assert (label_result(ctc, torch.zeros(5, 3, 4)) == x).all()
+
+
+def test_no_trace_slows_down_the_operations_of_a_dataset():
+    modes = []
+
+    class Samples(list):
+        def __getitem__(self, index):
+            modes.append(innermost_dispatch_mode())
+            return super().__getitem__(index)
+
+    script = Script(classify)
+    script.samples = Samples(script.samples)
+    assert any(Machine(script, 0).slices) and set(modes) == {None}

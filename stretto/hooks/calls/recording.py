@@ -13,7 +13,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
 from ..intercept import points
-from ..intercept.patch import Function
+from ..intercept.patch import Function, assigned
 from ..shared.features import Feature
 from ..shared.generator_states import GeneratorStates
 from ..shared.torch_internals import count_writes, has_parameters, remove_function_mode, without_modes
@@ -55,6 +55,7 @@ class Recording(TorchFunctionMode):
         self._is_closed = False
         self.is_paused = False
         points.MODULE_CALL.set(Feature.RECORDING, self._on_module)
+        points.ZERO_GRAD.set(Feature.RECORDING, self._zero_grad)
         self.__enter__()  # type: ignore[no-untyped-call]
 
     @property
@@ -68,6 +69,11 @@ class Recording(TorchFunctionMode):
         if not self._is_listening:
             return proceed(module, *args, **kwargs)
         return self._record(Call(proceed, args, kwargs, module))
+
+    def _zero_grad(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
+        """Its calls for each parameter lead to no loss, and would use up the room for those that do."""
+        with assigned(self, "is_paused", True):
+            return proceed(*args, **kwargs)
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if not self._is_listening or getattr(func, "__name__", "") == "backward":
@@ -162,6 +168,7 @@ class Recording(TorchFunctionMode):
         self._statements = []
         if remove_function_mode(self):
             points.MODULE_CALL.set(Feature.RECORDING, None)
+            points.ZERO_GRAD.set(Feature.RECORDING, None)
 
 
 def _is_harmless(value: object) -> bool:

@@ -129,7 +129,7 @@ TRAINING_END = Event(order=[Feature.RESUME, Feature.REPLAY, Feature.VARIABLES]) 
 ZERO_GRAD = Point(
     "torch.optim:Optimizer.zero_grad",
     "torch.nn:Module.zero_grad",
-    order=[Feature.KEPT, Feature.RANK],
+    order=[Feature.RECORDING, Feature.KEPT, Feature.RANK],
     is_eager_only=True,
 )
 
@@ -194,7 +194,8 @@ NEXT_BATCH = Point(
 )
 NEXT_INDEX = Point(f"{_ITERATOR}._next_index", order=[Feature.REPLAY, Feature.RESUME])
 FETCH = Point(
-    "torch.utils.data._utils.fetch:_MapDatasetFetcher.fetch", order=[Feature.REPLAY, Feature.RESUME, Feature.DATA]
+    "torch.utils.data._utils.fetch:_MapDatasetFetcher.fetch",
+    order=[Feature.LOSS_WEIGHTS, Feature.REPLAY, Feature.RESUME, Feature.DATA],
 )
 RANDOM_SPLIT = Point("torch.utils.data.dataset:random_split", order=[Feature.DATA])
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any, Final
 
 import torch
@@ -22,6 +22,7 @@ from ..shared.torch_internals import (
     innermost_dispatch_mode,
     is_in_backward,
     is_transforming,
+    without_dispatch_modes,
     without_modes,
 )
 from ..shared.unrecorded import unrecorded
@@ -65,11 +66,18 @@ class Watcher(TorchDispatchMode):
         if force_eager(entered):
             enter_dispatch_mode(self, entered)
             self._entered = entered
+            points.FETCH.set(Feature.LOSS_WEIGHTS, self._fetch)
+            entered.callback(points.FETCH.set, Feature.LOSS_WEIGHTS, None)
             if has_compiled_functions():
                 points.MODULE_CALL.set(Feature.LOSS_WEIGHTS, self._offload)
                 entered.callback(points.MODULE_CALL.set, Feature.LOSS_WEIGHTS, None)
         else:
             trace.failure = "torch.compile"
+
+    def _fetch(self, proceed: Function, fetcher: Any, indices: Any) -> Any:
+        """The trace begins with the batch, so it need not see a dataset's operations for each sample."""
+        with without_dispatch_modes() if innermost_dispatch_mode() is self else nullcontext():
+            return proceed(fetcher, indices)
 
     def _offload(self, proceed: Function, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         """A model saves more activations when it runs eagerly, so they wait on the host. The batch fits as compiled."""
