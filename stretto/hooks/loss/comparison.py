@@ -36,7 +36,6 @@ from .weights import Reference
 
 _Match: TypeAlias = Callable[[Tensor], tuple[Reference, list[Term]] | None]
 """Returns the terms of a loss with their reference, if its formula was tested."""
-_Sketches: TypeAlias = dict[Tensor, Tensor]
 
 INNER_SUM: Final = "its model returns a sum over the batch"
 _SCALES: Final = (2.0**14, 1.0)
@@ -173,7 +172,7 @@ class GradientComparison:
 
     def _sketch_slices(
         self, trial: TrialSlices, layout: Layout | None, learned: dict[Reference, Reference], scale: float
-    ) -> list[_Sketches]:
+    ) -> list[Tensor]:
         """Return their summands in the all-reduce."""
         size = trial.samples
         found = []
@@ -188,7 +187,7 @@ class GradientComparison:
                 if weight:
                     found.append((weight, self._sketch(loss, scale)))
         total = sum(weight for weight, _ in found)
-        return [{p: x * weight / total for p, x in sketches.items()} for weight, sketches in found]
+        return [sketch * weight / total for weight, sketch in found]
 
     def _weigh(self, loss: Tensor, fill: Fill, learned: dict[Reference, Reference], hooks: ExitStack) -> float:
         """Prepare the backward pass of a slice's loss, and return its weight. Only a copy of its reference learns."""
@@ -202,14 +201,14 @@ class GradientComparison:
         scale_terms(terms, weights, fill.fraction, hooks)
         return fill.own if weights.count is None else weights.count
 
-    def _judge(self, whole: _Sketches, parts: list[_Sketches]) -> None:
+    def _judge(self, whole: Tensor, parts: list[Tensor]) -> None:
         """A single parameter may be ten times as far off as all together."""
         tolerance = _ON_CPU if self._loss.is_cpu else _ON_DEVICE
         tolerance = _IN_HALF_PRECISION if self._noise.dtypes & {torch.float16, torch.bfloat16} else tolerance
-        errors = {p: x - sum(part[p] for part in parts) for p, x in whole.items()}
+        errors = whole - sum(parts)
         size = max(_measure(whole), sum(map(_measure, parts)))
-        limits = {p: tolerance * (10 * sum(float(part[p].norm()) for part in parts) + size / 10) for p in whole}
-        if _measure(errors) <= tolerance * size and all(errors[p].norm() <= limits[p] for p in whole):
+        limits = tolerance * (10 * torch.stack(parts).norm(dim=2).sum(0) + size / 10)
+        if _measure(errors) <= tolerance * size and errors.norm(dim=1).le(limits).all():
             return
         if self._noise.unknown:
             raise RepeatError(f"its forward pass draws random numbers in {self._noise.unknown}")
@@ -229,11 +228,16 @@ class GradientComparison:
     def _place(self, batch: Any) -> list[Any]:
         return copy_inputs(list_inputs(batch), self._devices)
 
-    def _sketch(self, loss: Tensor, scale: float) -> _Sketches:
+    def _sketch(self, loss: Tensor, scale: float) -> Tensor:
+        """Return a row for the gradient of each parameter."""
         try:
             differentiate(loss, scale)
             with without_dispatch_modes():
-                return {p: _fold(p.grad) / scale for p in self._parameters}
+                sketch = torch.zeros(len(self._parameters), _SKETCH, dtype=torch.float64, device="cpu")
+                for row, p in zip(sketch, self._parameters, strict=True):
+                    if p.grad is not None:
+                        _fold(p.grad, row)
+                return sketch.div_(scale)
         finally:
             for p in self._parameters:
                 p.grad = None
@@ -270,17 +274,14 @@ def _restore_without_statistics(statement: Statement) -> None:
             layer.training = False
 
 
-def _fold(gradient: Tensor | None) -> Tensor:
-    """Return a few sums, in one of which each element is. The sketch of a sum is the sum of the sketches."""
-    sums = torch.zeros(_SKETCH, dtype=torch.float64, device="cpu")
-    if gradient is not None:
-        dense = gradient.cpu().to_dense() if gradient.is_sparse else gradient
-        flat = (torch.view_as_real(dense) if dense.is_complex() else dense).detach().reshape(-1)
-        rest = len(flat) % _SKETCH
-        sums += flat[rest:].view(-1, _SKETCH).sum(0, dtype=torch.float32).cpu()
-        sums[:rest] += flat[:rest].cpu()
-    return sums
+def _fold(gradient: Tensor, sums: Tensor) -> None:
+    """Add each element to one of a few sums. The sketch of a sum is the sum of the sketches."""
+    dense = gradient.cpu().to_dense() if gradient.is_sparse else gradient
+    flat = (torch.view_as_real(dense) if dense.is_complex() else dense).detach().reshape(-1)
+    rest = flat.numel() % _SKETCH
+    sums += flat[rest:].view(-1, _SKETCH).sum(0, dtype=torch.float32).cpu()
+    sums[:rest].add_(flat[:rest].cpu())
 
 
-def _measure(sketches: _Sketches) -> float:
-    return math.hypot(*(float(x.norm()) for x in sketches.values()))
+def _measure(sketch: Tensor) -> float:
+    return float(sketch.norm())
