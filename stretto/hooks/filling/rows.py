@@ -127,15 +127,16 @@ def _are_equal(one: Any, other: Any) -> bool:
     if type(one) is not type(other) or getattr(one, "shape", None) != getattr(other, "shape", None):
         return False
     if isinstance(one, Tensor):
-        if one.equal(other):
-            return True
-        return one.is_floating_point() and torch.allclose(one, other, _ROUNDING, _ROUNDING**1.5, equal_nan=True)
+        if not one.is_floating_point():
+            return one.equal(other)
+        is_equal = not torch.dist(one, other)  # (on a CPU, equal() takes three times as long)
+        return is_equal or torch.allclose(one, other, _ROUNDING, _ROUNDING**1.5, equal_nan=True)
     if isinstance(one, dict):
         return _are_equal([*one.items()], [*other.items()])
     if isinstance(one, (list, tuple)):
         return len(one) == len(other) and all(map(_are_equal, one, other))
-    is_equal = one == other
-    return bool(is_equal.all() if hasattr(is_equal, "all") else is_equal)
+    agreement = one == other
+    return bool(agreement.all() if hasattr(agreement, "all") else agreement)
 
 
 class _Repeat(torch.autograd.Function):

@@ -117,7 +117,9 @@ class WholeValues:
         self, layout: Layout, content: Any, fill: Fill, own: range, passes: int, *, has_masks: bool
     ) -> None:
         """Follow a filled batch. ``own`` has the places of this machine's samples in it."""
-        if not (self._gives_numbers and self.sees_loop() and fits(layout, content, fill.size)):
+        with without_functions():
+            is_fitting = fits(layout, content, fill.size)
+        if not (self._gives_numbers and self.sees_loop() and is_fitting):
             self._on_estimates(_UNREPEATABLE)
             return
         self.tape.size = fill.size

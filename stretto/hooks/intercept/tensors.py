@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from contextlib import ExitStack
-from functools import partial
+from functools import lru_cache, partial
 from threading import get_ident
 from typing import Any, Final
 
@@ -13,9 +13,11 @@ import torch
 from torch import Tensor
 
 from ..shared.torch_internals import has_compiled_functions, is_tracing
-from .patch import replaced
+from .patch import assigned, wrap
 
 _GRADIENT: Final[Any] = Tensor.grad
+
+_wrap_once: Final = lru_cache(maxsize=8)(wrap)
 
 
 def intercept_method(name: str, is_wanted: Callable[[Tensor], bool], replacement: Callable[..., Any]) -> None:
@@ -85,7 +87,7 @@ def force_eager(until: ExitStack) -> bool:
 
 
 def enter_dispatch_mode(mode: Any, until: ExitStack) -> None:
-    until.enter_context(replaced(torch, ctc_loss=_move_ctc_lengths))
+    until.enter_context(assigned(torch, "ctc_loss", _wrap_once(torch.ctc_loss, _move_ctc_lengths)))
     until.enter_context(mode)
 
 

@@ -228,6 +228,8 @@ class LossCheck:
 
     def _find_mixing(self, source: Source) -> str:
         """The trace and the comparison begin behind the collator."""
+        if source in self._collators.findings:
+            return self._collators.findings[source]
         with self._untimed(), without_modes():
             return self._collators.find_mixing(source)
 
@@ -394,14 +396,15 @@ class LossCheck:
         found = self._findings
         keeps_loss = found.has_samples and not found.obstacle
         is_filled = self._is_filled
-        is_allowed = (keeps_loss and not self._obstacle) or (self._is_forced and not is_filled)
+        obstacle = self._obstacle
+        is_allowed = (keeps_loss and not obstacle) or (self._is_forced and not is_filled)
         is_waiting = self._needs_whole_batch or (
             is_filled and (self._schedule.awaits_formula or self._schedule.holds_slices)
         )
         self._slices.verdict = LossVerdict(
             may_cut=found.is_complete and is_allowed and not is_waiting,
             keeps_loss=keeps_loss,
-            obstacle=self._obstacle,
+            obstacle=obstacle,
             fills=self._loop.list_fills() if is_filled else None,
             whole_steps=TESTED_STEPS,
             least_samples=LEAST_FOR_BATCH_NORM if found.has_batch_norm and not self._is_forced else 1,

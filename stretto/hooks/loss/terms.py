@@ -6,6 +6,7 @@ import math
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from string import digits
 from typing import Any, Final
 
 from torch import Tensor
@@ -182,7 +183,7 @@ def _saved(node: Any, name: str) -> Any:
 
 
 def _name(node: Any) -> str:
-    return re.sub(r"Backward\d*$", "", type(node).__name__)
+    return type(node).__name__.rstrip(digits).removesuffix("Backward")
 
 
 def _list_operands(node: Any) -> list[Any]:

@@ -31,6 +31,7 @@ from ..shared.torch_internals import (
     remove_function_mode,
     without_subclasses,
 )
+from ..shared.unrecorded import unrecorded
 from .input_gradients import InputGradients
 from .kept import OUTPUTS, SAMPLES, WEIGHTS, KeptTensors
 from .mode import Mode
@@ -207,7 +208,7 @@ class LoopCalls(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        if torch.compiler.is_compiling() or not self._mode.is_in_script:
+        if torch.compiler.is_compiling() or unrecorded.depth or not self._mode.is_in_script:
             return func(*args, **kwargs)
         name = name_of(func)
         points.TENSOR_USE.fire(name, args)

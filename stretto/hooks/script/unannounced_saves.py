@@ -113,8 +113,7 @@ class UnannouncedSaves:
         """Return the number of trained tensors, and some elements of the last one."""
         if not (living := list(self._tensors.living.values())):
             return None
-        with torch.no_grad():
-            return len(living), local_tensor(living[-1]).flatten()[:_SAMPLED_WEIGHTS].clone()
+        return len(living), local_tensor(living[-1]).detach().flatten()[:_SAMPLED_WEIGHTS].clone()
 
 
 def _call_first(callback: Callable[[], None], proceed: Function, /, *args: Any, **kwargs: Any) -> Any:

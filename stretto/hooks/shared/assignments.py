@@ -63,7 +63,10 @@ class Assignment(Message):
 
 
 def assignment_at(assignments: Sequence[Assignment], step: int) -> Assignment:
-    return next((assignment for assignment in reversed(assignments) if assignment.start <= step), assignments[0])
+    for assignment in reversed(assignments):
+        if assignment.start <= step:
+            return assignment
+    return assignments[0]
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import cache
 from typing import Any, Final
 
 import torch
@@ -280,24 +281,34 @@ def remove_function_mode(mode: object) -> bool:
 @contextmanager
 def without_modes() -> Iterator[None]:
     """Inside, no mode and no ``__torch_function__`` sees this thread's operations."""
-    with torch._C.DisableTorchFunction(), _python_dispatch._disable_current_modes():
+    with torch._C.DisableTorchFunction(), _leave_dispatch_modes():
         yield
 
 
 @contextmanager
 def without_dispatch_modes() -> Iterator[None]:
     """Inside, no ``TorchDispatchMode`` sees this thread's operations. Subclasses of ``Tensor`` work as usual."""
-    with _python_dispatch._disable_current_modes() if torch._C._len_torch_dispatch_stack() else nullcontext():
+    with _leave_dispatch_modes():
         yield
+
+
+def _leave_dispatch_modes() -> AbstractContextManager[object]:
+    return _python_dispatch._disable_current_modes() if torch._C._len_torch_dispatch_stack() else nullcontext()
 
 
 def name_arguments(operation: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
     """Return the inputs of an ATen operation by their names, with the defaults."""
     return {
-        one.name: args[place] if place < len(args) else kwargs.get(one.name, one.default_value)
-        for place, one in enumerate(operation._schema.arguments)
-        if not one.is_out
+        name: args[place] if place < len(args) else kwargs.get(name, default)
+        for place, name, default in _list_inputs(operation)
     }
+
+
+@cache
+def _list_inputs(operation: Any) -> list[tuple[int, str, Any]]:
+    """Each look at a schema makes new objects for all its arguments."""
+    places = enumerate(operation._schema.arguments)
+    return [(place, one.name, one.default_value) for place, one in places if not one.is_out]
 
 
 def list_scripted_attributes(module: nn.Module) -> list[str]:

@@ -31,6 +31,7 @@ class RunOrders:
         self._training = training
         self._counter = counter
         self._shared: tuple[Assignment, ...] = (Assignment(0, first_fractions),)
+        self._has_turns = False
         self._alone = (Assignment.to_one(training.machine, training.machines),)
         self.latest = Resume(steps=1)
         self.turn: Turn | None = None
@@ -52,6 +53,7 @@ class RunOrders:
         self._whole_until = max(self._whole_until, orders.whole_until)
         self._cut_by = {step: fractions for step, fractions in self._cut_by.items() if step > orders.global_step}
         self._shared = orders.assignments or self._shared
+        self._has_turns = any(assignment.turns for assignment in self._shared)
         self._training.set_alone(orders.is_alone, is_undivided=orders.is_undivided)
         if orders.turns_since is not None:
             self._training.note_turns()
@@ -83,8 +85,10 @@ class RunOrders:
 
     @property
     def division(self) -> RankDivision:
-        """The division of the step in progress."""
-        return self._division_at(self._counter.current_step) if self.turn is None else TAKING_TURNS
+        """The division of the step in progress. A step asks for it dozens of times."""
+        if self.turn is not None:
+            return TAKING_TURNS
+        return self._division_at(self._counter.current_step) if self._has_turns else self._training.division
 
     def _division_at(self, step: int) -> RankDivision:
         return self._training.division if self.find_turns(step) is None else TAKING_TURNS

@@ -30,7 +30,7 @@ class SlicedCollators:
     def __init__(self, streams: RandomStreams) -> None:
         self._streams = streams
         self._loaders: dict[Source, weakref.ref[DataLoader[Any]]] = {}
-        self._findings: dict[Source, str] = {}
+        self.findings: dict[Source, str] = {}
 
     def on_divide(self, source: Source, loader: DataLoader[Any]) -> None:
         self._loaders[source] = weakref.ref(loader)
@@ -38,9 +38,9 @@ class SlicedCollators:
     def find_mixing(self, source: Source) -> str:
         """Return why a slice may have other rows than it has in its whole batch. Only the first call tests."""
         loader = self._loaders[source]() if source in self._loaders else None
-        if loader is not None and source not in self._findings:
-            self._findings[source] = _find_mixing(loader, self._streams)
-        return self._findings.get(source, "")
+        if loader is not None and source not in self.findings:
+            self.findings[source] = _find_mixing(loader, self._streams)
+        return self.findings.get(source, "")
 
 
 def find_dependence(loader: DataLoader[Any], streams: RandomStreams) -> str:

@@ -19,7 +19,6 @@ from ...shared.generator_states import NoiseSource
 from ...shared.reasons import Cause, because
 from ...shared.torch_internals import (
     count_ranks,
-    has_addresses,
     has_process_group,
     local_tensor,
     multiply_all,
@@ -137,7 +136,7 @@ class GradientExchange:
             return
         trained = TrainedParameters(self._optimizers)
         transfer = self._begin_transfer(trained)
-        if self._pause_left > 1 or not all(p.is_leaf and has_addresses(p.device) for p in trained.parameters):
+        if self._pause_left > 1 or not trained.can_be_watched:
             return
         if self._pause_left or self._order[0] != (trained.sizes, trained.positions):
             self._order = (trained.sizes, trained.positions), ()
@@ -385,9 +384,10 @@ class GradientExchange:
         stays_alone = training.is_alone and not self._is_before_division
         if not all_reduce.is_enabled or all_reduce.skips_update or stays_alone:
             return
-        used = {id(p) for p in parameters_of([optimizer]) if p.grad is not None}
+        parameters = parameters_of([optimizer])
+        used = {id(p) for p in parameters if p.grad is not None}
         # Opacus replaces .grad by what it makes of the gradients of single samples.
-        has_sample_gradients = any(hasattr(p, "grad_sample") for p in parameters_of([optimizer]))
+        has_sample_gradients = any(hasattr(p, "grad_sample") for p in parameters)
         if has_sample_gradients or not used.issubset(self._reduced or ()):
             all_reduce.give_up(type(optimizer).__name__)
         elif used and all_reduce.is_owed:

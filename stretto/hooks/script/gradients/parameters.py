@@ -11,13 +11,14 @@ from zlib import crc32
 
 import torch
 from torch import Tensor
+from torch.nn import Parameter
 from torch.optim import Optimizer
 
 from ...messages.gradients import GradientSizes
 from ...shared.checksum import checksum
 from ...shared.parts import local_part
 from ...shared.tiles import EXACT, Precision
-from ...shared.torch_internals import norm_all
+from ...shared.torch_internals import has_addresses, norm_all
 from .layout import Shapes, find_layout
 
 _CPU: Final = torch.device("cpu")
@@ -32,7 +33,7 @@ class TrainedParameters:
     """Those of some optimizers that require a gradient now.
 
     Attributes:
-        weights: the real numbers that this rank holds of each.
+        weights: for each, a tensor with the real numbers that this rank holds of it.
         positions: a checksum of which of the optimizers' parameters they are.
     """
 
@@ -40,19 +41,26 @@ class TrainedParameters:
         held = parameters_of(optimizers)
         self.parameters = [p for p in held if p.requires_grad]
         self.positions = crc32(array("q", [position for position, p in enumerate(held) if p.requires_grad]))
-        self.weights = [local_part(p) for p in self.parameters]
+        self.weights = [p if type(p) is Parameter and not p.is_complex() else local_part(p) for p in self.parameters]
         self.shapes: Shapes = tuple([x.shape for x in self.weights])
         self.is_double = torch.float64 in {x.dtype for x in self.weights}
         self.sizes = _measure_sizes(self.shapes, self.is_double)
+
+    @property
+    def can_be_watched(self) -> bool:
+        """Whether hooks can tell when a backward pass has finished their gradients."""
+        devices = {p.device for p in self.parameters if not p.is_cpu}
+        return all(p.is_leaf for p in self.parameters) and all(map(has_addresses, devices))
 
     def equals(self, other: TrainedParameters) -> bool:
         return self.sizes == other.sizes and [*map(id, self.parameters)] == [*map(id, other.parameters)]
 
     def sketch_weights(self) -> tuple[float, ...]:
         """Return their checksum, their sum and their norm. The last two tell whether they differ only slightly."""
-        weights = [x for x in self.weights if type(x) is Tensor]
+        parts = [*map(local_part, self.parameters)]
+        weights = [x for x in parts if type(x) is Tensor]
         total = math.fsum(_to_cpu([x.sum(dtype=torch.float32) for x in weights]).tolist())
-        checksums = torch.tensor([checksum(x) for x in self.weights], device=_CPU)
+        checksums = torch.tensor([*map(checksum, parts)], device=_CPU)
         return float(checksum(checksums)), total, math.hypot(*self._measure(weights).tolist())
 
     def digest_gradients(self) -> int:
