@@ -242,6 +242,21 @@ def test_lines_that_a_kill_keeps_from_a_log_do_not_count_as_written(script, is_p
     assert script.journal.written[log].is_shared == bool(foreign)
 
 
+def test_piped_lines_count_although_another_job_has_written_before_them(tmp_path):
+    end = LogEnd()
+    end.expect(end.add(b"1\n2\n"), 0, is_piped=True)
+    (log := tmp_path / "log").write_bytes(b"of another job\n1\n2\n")
+    end.confirm(log)
+    assert end.most_lines == 2
+
+
+def test_lines_do_not_pile_up_as_unconfirmed_after_their_log_was_emptied():
+    end = LogEnd(size=1000)
+    for size in range(0, 20, 2):
+        end.expect(b"1\n", size, is_piped=True)
+    assert (end.size, end.unconfirmed) == (20, b"1\n")
+
+
 @pytest.mark.parametrize("command", ["cp 'a b' copies && ls", ["cp", "a b", "copies"], ["sh", "-c", 'cp "a b" copies']])
 def test_the_files_that_a_program_gets_include_the_copy_in_a_folder(script, command):
     os.mkdir("copies")

@@ -61,17 +61,21 @@ class LogEnd:
 
     def expect(self, data: bytes, size: int, *, is_piped: bool) -> None:
         """Note that these bytes are about to reach a log of this size. ``tee`` may not have written earlier ones."""
-        in_pipe = max(0, self.size - size) if is_piped else 0
-        self.unconfirmed = (self.unconfirmed[-in_pipe:] if in_pipe else b"") + data
-        self.size = size + in_pipe + len(data)
+        lacking = self.size - size
+        in_pipe = self.unconfirmed[-lacking:] if is_piped and 0 < lacking <= len(self.unconfirmed) else b""
+        self.unconfirmed = in_pipe + data
+        self.size = size + len(self.unconfirmed)
 
     def confirm(self, log: Path) -> None:
         """Stop counting the bytes that have never reached the log. The command must have ended."""
+        start = self.size - len(self.unconfirmed)
+        if not self.unconfirmed or log.stat().st_size < start:  # (somebody has cut the log)
+            return
         with log.open("rb") as file:
-            file.seek(max(0, self.size - len(self.unconfirmed)))
-            found = file.read(len(self.unconfirmed))
+            file.seek(start)
+            found = file.read()
         agreements = (one == other for one, other in zip(found, self.unconfirmed, strict=False))
-        lost = self.unconfirmed[sum(takewhile(bool, agreements)) :]
+        lost = b"" if self.unconfirmed in found else self.unconfirmed[sum(takewhile(bool, agreements)) :]
         self.size -= len(lost)
         self.most_lines -= lost.count(b"\n")
         self.unconfirmed = b""
