@@ -27,6 +27,8 @@ from support.sliced_losses import (
 from torch import nn
 from torch.utils.data import DataLoader, default_collate
 
+from stretto.hooks.filling.rows import Fill, Rows
+
 UNFILLED = {
     "tokens counted in Python": "tokens cannot be found",
     "in place": "cannot be found",
@@ -342,3 +344,10 @@ def test_the_models_of_transformers_are_compared_despite_their_dropout(name):
     assert_sliced_exactly(Script(loss, lambda: kind(config).eval()), fills=True)
     machine = Machine(Script(loss, lambda: kind(config)), 0, fills=True)
     assert machine.slices[2] and machine.deviation is None
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float8_e4m3fn, torch.int64])
+def test_rows_of_any_dtype_show_whether_they_repeat_each_other(dtype):
+    repeated, distinct = torch.tensor([[1, 1, 2, 2], [1, 1, 2, 3]]).to(dtype)
+    assert Rows(1).are_repeated(repeated, Fill(2, 4))
+    assert not Rows(1).are_repeated(distinct, Fill(2, 4))

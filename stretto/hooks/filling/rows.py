@@ -127,7 +127,7 @@ def _are_equal(one: Any, other: Any) -> bool:
     if type(one) is not type(other) or getattr(one, "shape", None) != getattr(other, "shape", None):
         return False
     if isinstance(one, Tensor):
-        if not one.is_floating_point():
+        if not one.is_floating_point() or one.itemsize == 1:  # (float8 has no arithmetic)
             return one.equal(other)
         is_equal = not torch.dist(one, other)  # (on a CPU, equal() takes three times as long)
         return is_equal or torch.allclose(one, other, _ROUNDING, _ROUNDING**1.5, equal_nan=True)

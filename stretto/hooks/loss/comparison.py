@@ -207,7 +207,7 @@ class GradientComparison:
         tolerance = _IN_HALF_PRECISION if self._noise.dtypes & {torch.float16, torch.bfloat16} else tolerance
         errors = whole - sum(parts)
         size = max(_measure(whole), sum(map(_measure, parts)))
-        limits = tolerance * (10 * torch.stack(parts).norm(dim=2).sum(0) + size / 10)
+        limits = tolerance * (10 * sum(part.norm(dim=1) for part in parts) + size / 10)
         if _measure(errors) <= tolerance * size and errors.norm(dim=1).le(limits).all():
             return
         if self._noise.unknown:
