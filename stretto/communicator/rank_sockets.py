@@ -46,7 +46,7 @@ class RankSocket:
             self._carry_out(request)
 
     def _reply(self, arrived: Arrived) -> None:
-        """It follows what is queued for other machines, which would wait while the woken rank takes the core."""
+        """Reply after sending what is queued for other machines. The reply wakes the rank, which takes the core."""
         self._unsent += encode_frame(arrived)
         self._loop.call_soon(self._write)
 

@@ -71,7 +71,7 @@ class Recording(TorchFunctionMode):
         return self._record(Call(proceed, args, kwargs, module))
 
     def _zero_grad(self, proceed: Function, /, *args: Any, **kwargs: Any) -> Any:
-        """Its calls for each parameter lead to no loss, and would use up the room for those that do."""
+        """Do not record ``zero_grad()``. With thousands of parameters, it would exceed the limit on statements."""
         with assigned(self, "is_paused", True):
             return proceed(*args, **kwargs)
 

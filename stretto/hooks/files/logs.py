@@ -93,7 +93,7 @@ class LogEnds:
     def read(self, log: Path) -> LogEnd:
         with suppress(OSError, ValueError):
             head, _, rest = self._file_of(log).read_bytes().partition(b"\n")
-            size, lines, most_lines, *length = map(int, head.split())
+            size, lines, most_lines, *length = map(int, head.split())  # (older saves have no length)
             return LogEnd(size, lines, most_lines, rest[: sum(length)])
         return LogEnd()
 

@@ -129,7 +129,7 @@ def _are_equal(one: Any, other: Any) -> bool:
     if isinstance(one, Tensor):
         if not one.is_floating_point() or one.itemsize == 1:  # (float8 has no arithmetic)
             return one.equal(other)
-        is_equal = not torch.dist(one, other)  # (on a CPU, equal() takes three times as long)
+        is_equal = not torch.dist(one, other)  # (equal() is slow on a CPU)
         return is_equal or torch.allclose(one, other, _ROUNDING, _ROUNDING**1.5, equal_nan=True)
     if isinstance(one, dict):
         return _are_equal([*one.items()], [*other.items()])

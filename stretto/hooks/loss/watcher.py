@@ -75,7 +75,7 @@ class Watcher(TorchDispatchMode):
             trace.failure = "torch.compile"
 
     def _fetch(self, proceed: Function, fetcher: Any, indices: Any) -> Any:
-        """The trace begins with the batch, so it need not see a dataset's operations for each sample."""
+        """Load and collate the samples without this mode. The trace begins with the finished batch."""
         with without_dispatch_modes() if innermost_dispatch_mode() is self else nullcontext():
             return proceed(fetcher, indices)
 

@@ -147,9 +147,9 @@ def _divide_into_chunks(tiles: Tiles, precision: Precision, *, is_cpu: bool) -> 
 
 
 def _checksum(flat: Tensor) -> list[Tensor]:
-    """An edit goes unseen only if it keeps the sum of the bits in each row and in each column.
+    """Return the sums of the bits in each row and in each column. An edit goes unseen only if it keeps them all.
 
-    The rows come first, since a CPU fetches them from memory twice as fast as the columns.
+    The rows are summed first, since that reads the memory in order and brings it into the cache.
     """
     words = flat.view(torch.int32)
     count, rest = divmod(words.numel(), _CHECKSUM_COLUMNS)

@@ -306,7 +306,7 @@ def name_arguments(operation: Any, args: tuple[Any, ...], kwargs: Mapping[str, A
 
 @cache
 def _list_inputs(operation: Any) -> list[tuple[int, str, Any]]:
-    """Each look at a schema makes new objects for all its arguments."""
+    """Return the position, name and default of each input. Reading a schema is slow."""
     places = enumerate(operation._schema.arguments)
     return [(place, one.name, one.default_value) for place, one in places if not one.is_out]
 

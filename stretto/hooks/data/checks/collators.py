@@ -25,7 +25,7 @@ _Test: TypeAlias = Callable[[Callable[[Any], Any], Any], bool]
 
 
 class SlicedCollators:
-    """The divided loaders, and what the test of their collators has found."""
+    """The divided loaders. ``findings`` has the result of :meth:`find_mixing` for each one that was tested."""
 
     def __init__(self, streams: RandomStreams) -> None:
         self._streams = streams
