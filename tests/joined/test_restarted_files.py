@@ -94,6 +94,28 @@ def fail_in_turn(machine):
         time.sleep(0.1 * (machine == 0))
 
 
+def resume_by_itself(machine):
+    """It saves only in the fourth epoch, and only if it fails there. Each epoch adds 8 to the sum of the weights."""
+    checkpoint = Path(f"checkpoint-{machine}.pt")
+    weight = torch.nn.Parameter(torch.zeros(32))
+    optimizer = torch.optim.SGD([weight], 1.0)
+    loader = torch.utils.data.DataLoader(range(32), 4)
+    first = 1
+    if checkpoint.exists():
+        first, weight.data, state = torch.load(checkpoint)
+        optimizer.load_state_dict(state)
+    for epoch in range(first, 9):
+        for batch in loader:
+            (-weight[batch]).mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        if Path(f"fails-after-{epoch}").exists():
+            if epoch == 4:
+                torch.save((epoch + 1, weight.data, optimizer.state_dict()), checkpoint)
+            sys.exit(1)
+    Path(f"sum-{machine}").write_text(str(weight.sum().item()))
+
+
 def read_best():
     return {path: path.read_bytes() for path in (*Path().glob("out-0/best.*"), Path("out-0/samples/2/loss"))}
 
@@ -142,6 +164,25 @@ def test_a_run_fails_rather_than_end_with_a_file_that_a_replay_has_invented(resu
     before, ended = resume("--strategy=allreduce", invents=True)
     assert ended.code == 5 and "'out-0/third.pt' is not what the run has written" in ended.said
     assert read_best() == before and RunFolder("run", 0).has_saved_state
+
+
+def test_a_checkpoint_that_a_replay_has_written_is_not_taken_for_the_progress_of_the_run(join, resume, tmp_path):
+    def run(fails_after=None):
+        (mark := Path(f"fails-after-{fails_after}")).touch()
+        ended = join("resume_by_itself", "--strategy=allreduce", "--restarts=0", file=__file__)
+        mark.unlink()
+        return ended
+
+    run(fails_after=2)
+    shutil.copytree(tmp_path / "state", tmp_path / "earlier")
+    run(fails_after=6)
+    run(fails_after=4)
+    shutil.copytree(tmp_path / "earlier", tmp_path / "state", dirs_exist_ok=True)
+    ended = run()
+    assert ended.code == 5 and "was written during a replay" in ended.said
+    for machine in 0, 1:
+        Path(f"checkpoint-{machine}.pt").unlink()
+    assert run().code == 0 and Path("sum-0").read_text() == "64.0"
 
 
 @DIVISIONS

@@ -10,9 +10,10 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from ..script.optimizers.states import count_steps
-from ..script.optimizers.transfer import SAVED_STEP
+from ..script.optimizers.transfer import SAVED_IN_REPLAY, SAVED_STEP
 
-_NO_SETTINGS: Final = {"params", "foreach", "fused", "capturable", "verbose", "best", "num_bad_epochs", SAVED_STEP}
+_OWN_KEYS: Final = (SAVED_STEP, SAVED_IN_REPLAY)
+_NO_SETTINGS: Final = {"params", "foreach", "fused", "capturable", "verbose", "best", "num_bad_epochs", *_OWN_KEYS}
 """These choose an implementation, or follow from the training."""
 _MAX_GROUPS: Final = 8
 _MAX_NUMBERS: Final = 8

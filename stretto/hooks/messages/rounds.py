@@ -188,6 +188,7 @@ class Arrival(Message):
         ignores_factor: whether an optimizer is of a kind that gets no default factor on its learning rate.
         frozen: in the first arrival, a JSON list with a ``FrozenTensor`` for each tensor that is not trained.
         has_loaded_state: whether the first optimizer had a state before its first step.
+        has_replayed_checkpoint: whether a script that was fast-forwarding has saved that state.
         lacks_past: whether it has restarted with divided epochs, and its callbacks and schedulers are not the run's.
         is_unannounced: whether a plain loop waits where a script that catches up does not: it saves, evaluates or
             exits, has called an optimizer that steps only now and then, or ends an epoch between two optimizers.
@@ -231,6 +232,7 @@ class Arrival(Message):
     data: DataState = field(default_factory=DataState)
     frozen: str = ""
     has_loaded_state: bool = False
+    has_replayed_checkpoint: bool = False
     lacks_past: bool = False
     is_unannounced: bool = False
     takes_past_after: int | None = None

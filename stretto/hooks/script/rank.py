@@ -50,7 +50,7 @@ from .optimizers.randomness import OptimizerRandomness
 from .optimizers.refusals import InnerOptimizers, UpdatesByHand
 from .optimizers.schedules import Schedules
 from .optimizers.states import count_steps
-from .optimizers.transfer import SAVED_STEP, Companions
+from .optimizers.transfer import SAVED_IN_REPLAY, SAVED_STEP, Companions
 from .side_effects import SideEffects
 from .timing import IntervalTimer, MicroBatchTimer, WorkClock
 from .unannounced_saves import UnannouncedSaves
@@ -89,6 +89,7 @@ class Rank:
         self._model: RankModel | None = None  # None until the training begins.
         self.saves: UnannouncedSaves | None = None
         self._has_loaded_state = False
+        self._has_replayed_checkpoint = False
         self.is_sync_in_step = True  # Whether the latest sync point was inside an optimizer step.
         self.process = ""  # See CommandProcess.name.
         self._empty_steps = 0  # Before the training, with neither a learning rate nor gradients.
@@ -199,8 +200,11 @@ class Rank:
         controller = self._controller
         has_uncounted_steps = controller.division.is_in_lockstep and not controller.training.recipe.counts_steps
         if self._model is not None and has_uncounted_steps:
+            has_weights = controller.orders.may_save or self.past.continues_save
             for group in state["param_groups"]:
                 group[SAVED_STEP] = controller.counter.global_step
+                if not has_weights:
+                    group[SAVED_IN_REPLAY] = True
 
     def _connect(self) -> MachineConnection:
         if self._connection is None:
@@ -381,6 +385,8 @@ class Rank:
         counted = max(count_steps(optimizer), *(group.get(SAVED_STEP, 0) for group in optimizer.param_groups))
         seen = self._controller.counter.global_step + self._empty_steps
         self._has_loaded_state = counted > seen or (seen == 0 and any(optimizer.state.values()))
+        marks = [group.pop(SAVED_IN_REPLAY, False) for group in optimizer.param_groups]
+        self._has_replayed_checkpoint = any(marks)
         self._controller.counter.begin_training(loaded_steps=counted if counted > seen else None)
         self._model = RankModel(self._modules, self._connect(), self.own_state.tensors)
         CrashMark(self._connect()).wait_for_verdict()
@@ -640,6 +646,7 @@ class Rank:
                 most_batches=self._learning_rates.most_batches,
             ),
             has_loaded_state=self._has_loaded_state,
+            has_replayed_checkpoint=self._has_replayed_checkpoint,
             lacks_past=self.own_state.lacks_past,
             is_unannounced=is_saving or not controller.syncs.can_admit(before_save=not is_in_step),
             takes_past_after=self.history.known_step if self.own_state.awaits_past else None,

@@ -383,6 +383,7 @@ class RunningScript:
             data=first.data,
             frozen=frozen.pack(arrival.frozen for arrival in distinct) if is_first else b"",
             has_loaded_state=any(arrival.has_loaded_state for arrival in arrivals),
+            has_replayed_checkpoint=is_first and any(arrival.has_replayed_checkpoint for arrival in arrivals),
             lacks_past=first.lacks_past,
             is_unannounced=first.is_unannounced,
             takes_past_after=first.takes_past_after,

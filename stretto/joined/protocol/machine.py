@@ -552,7 +552,7 @@ class Machine:
     def _make_round(self, statuses: Sequence[Status], participants: Sequence[Participant]) -> None:
         if self._saved is not None:
             first = participants[0]
-            if self._weights.config.keeps_training and resuming.must_begin_alone(self._saved, self.state, participants):
+            if resuming.must_begin_alone(self._weights.config, self._saved, self.state, participants):
                 self._say(f"not all machines can continue from the latest checkpoint, so machine {first.machine} does")
                 self._close_script()
                 self._begin_again(self._saved, events.choose_trainer(self.state, first.machine).use)

@@ -85,6 +85,8 @@ def is_at_end(state: RunState) -> bool:
 def prefers_checkpoint(saved: Saved, participants: Sequence[Participant]) -> bool:
     """Return whether a script's checkpoint is later than the saved run, or has the optimizer state that this lacks."""
     furthest = participants[0]
+    if any(one.report.has_replayed_checkpoint for one in participants):
+        return False
     if not (furthest.report.data.recipe.counts_steps or _have_shared_weights(saved, participants)):
         return False
     slots = [slot for stage in saved.config.stages for slot in stage]
@@ -95,12 +97,17 @@ def prefers_checkpoint(saved: Saved, participants: Sequence[Participant]) -> boo
     return furthest.global_step > saved.state.global_step or not saved.is_complete
 
 
-def must_begin_alone(saved: Saved, state: RunState, participants: Sequence[Participant]) -> bool:
+def must_begin_alone(config: RunConfig, saved: Saved, state: RunState, participants: Sequence[Participant]) -> bool:
     """Return whether one script must restart alone from its own checkpoint, which is later than the saved run.
 
     That is needed if other scripts lack the checkpoint, or if the first step after it has lacked a machine's samples.
-    Loading the saved run instead would lose the steps between the save and the checkpoint.
+    Loading the saved run instead would lose the steps between the save and the checkpoint. An option that asks
+    for all machines accepts that, if some script can train these steps again.
     """
+    is_synchronous = sync_mode_of(saved.config, saved.state).is_synchronous
+    are_all_ahead = all(one.global_step > saved.state.global_step for one in participants)
+    if not (config.keeps_training or (is_synchronous and are_all_ahead)):
+        return False
     furthest = [one for one in participants if one.global_step == participants[0].global_step]
     is_later = furthest[0].global_step > saved.state.global_step and prefers_checkpoint(saved, furthest)
     return is_later and (bool(state.all_reduce.short_step) or not prefers_checkpoint(saved, participants))

@@ -43,6 +43,13 @@ _WEIGHTS_LOST: Final = (
 )
 
 
+class _NoWeightsToAdmit(Exception):
+    """No script has finite weights, and the run's last good ones lack some steps. So these machines must wait."""
+
+    def __init__(self, machines: frozenset[int]) -> None:
+        self.machines = machines
+
+
 class Rounds:
     """Carries out the plans, and owns this machine's measurements.
 
@@ -75,6 +82,14 @@ class Rounds:
         self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant], own: SyncPoints | None
     ) -> RunState:
         """Make a round, or call the scripts together for a full one. Return the new state."""
+        try:
+            return self._run(state, statuses, participants, own)
+        except _NoWeightsToAdmit as e:
+            return self._run(state, statuses, [one for one in participants if one.machine not in e.machines], own)
+
+    def _run(
+        self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant], own: SyncPoints | None
+    ) -> RunState:
         machines = {one.machine for one in participants}
         if own is not None and own.script.machine not in machines:
             own.discard()
@@ -185,6 +200,7 @@ class Rounds:
             would_admit_old_weights = plan.has_diverged and bool(plan.admitted)
             if has_trainer and (is_lost or would_admit_old_weights):
                 return self._abandon(own)
+            _check_admission(plan)
 
         has_one_sender = has_updates and (plan.has_whole_steps or has_trainer) and plan.is_exact
         if has_one_sender:
@@ -359,6 +375,11 @@ class Rounds:
                 by_holders.setdefault(holders, []).append(slot)
         for holders, missing in by_holders.items():
             self._weights.spread(missing, holders)
+
+
+def _check_admission(plan: Plan) -> None:
+    if plan.is_exact and plan.has_diverged and plan.admitted:
+        raise _NoWeightsToAdmit(plan.admitted)
 
 
 def _sends_weights(plan: Plan, statuses: Sequence[Status]) -> bool:

@@ -81,6 +81,7 @@ class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
     data: DataState = DataState()
     frozen: bytes = b""
     has_loaded_state: bool = False
+    has_replayed_checkpoint: bool = False
     lacks_past: bool = False
     is_unannounced: bool = False
     takes_past_after: int | None = None

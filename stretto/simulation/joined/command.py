@@ -244,6 +244,7 @@ class ToyCommand:
             has_changed_buffers=self.controller.syncs.needs_full_sync and self.training.has_buffer,
             new=[(x, zlib.crc32(initial[row].tobytes())) for row, x in enumerate(slots) if x not in self.rows],
             has_loaded_state=self.start.global_step > 0,
+            has_replayed_checkpoint=self.start.is_replayed and not self.rows,
             optimizers=frozenset("0"),
             frozen=b"" if self.rows else frozen.pack([]),
         )

@@ -38,6 +38,7 @@ class Checkpoint(NamedTuple):
     epoch: int = 0
     batch: int = 0
     optimizer_state: float = 0.0
+    is_replayed: bool = False
 
 
 @dataclass(slots=True)

@@ -92,7 +92,8 @@ class Observer:
         self.last_met[own.name] = {snapshot.name for snapshot in every}
         who = f"after round {other.state.round}, {own.name} and {other.name} have"
         is_newcomer = own.state == empty and not own.shared.size  # (it has yet to get the parked weights)
-        if other.state.use.exchanges and not (is_newcomer or np.array_equal(own.shared, other.shared)):
+        has_shared_weights = other.state.round and other.state.use.exchanges  # (a run that goes back has yet to load)
+        if has_shared_weights and not (is_newcomer or np.array_equal(own.shared, other.shared)):
             raise InvariantError(f"{who} different shared weights")
         if own.state not in (empty, other.state):
             name = next(x for x in RunState.__struct_fields__ if getattr(own.state, x) != getattr(other.state, x))
@@ -108,7 +109,7 @@ class Observer:
         """
         empty = RunState()
         histories = [self._by_machine[other] for other in self.last_met[name]]
-        if any(x.state.earlier_steps for history in histories for x in history):
+        if any(_begins_alone(x.state) for history in histories for x in history):
             return
         if any(len({x.state.round for x in history if x.state != empty}) > 1 for history in histories):
             raise InvariantError("no machine has a copy, although a spare has made a round")
@@ -168,3 +169,8 @@ class Observer:
         """Scripts that all-reduce their gradients all send the same steps. The earlier ones stay as they are."""
         if (wrong := ((abs(after - before) > ROUNDING) & (before > ROUNDING)).any(0)).any():
             raise InvariantError(f"the shared weights of {name} count {self.steps[wrong.argmax()]} wrongly")
+
+
+def _begins_alone(state: RunState) -> bool:
+    """Return whether one machine begins again, after discarded steps or from its script's checkpoint."""
+    return bool(state.earlier_steps) or (not state.round and state.use.trainer is not None)

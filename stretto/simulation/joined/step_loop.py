@@ -329,9 +329,12 @@ class StepLoop:
         command = self._command
         if self._toy.saves_only_weights:
             command.save(Checkpoint(command.weights.copy()))
-        else:
-            command.save(
-                Checkpoint(
-                    command.weights.copy(), command.global_step, optimizer_state=float(command.optimizer_state[0])
-                )
+            return
+        command.save(
+            Checkpoint(
+                command.weights.copy(),
+                command.global_step,
+                optimizer_state=float(command.optimizer_state[0]),
+                is_replayed=not self._controller.orders.may_save,
             )
+        )

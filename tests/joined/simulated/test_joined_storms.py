@@ -157,5 +157,14 @@ def test_rare_storms_of_shared_steps_violate_no_guarantee(seed):
     assert not run_seeds(range(seed, seed + 1), SHARED_STEPS, SimulationOptions("storm", 2, 4)).breaks
 
 
+@pytest.mark.parametrize(
+    "seed",
+    [424442, 424410, 424362],
+    ids=["one script's checkpoint is beyond the save", "a script catches up with NaN", "going back after steps apart"],
+)
+def test_storms_with_old_weights_violate_no_guarantee(seed):
+    assert not run_seeds([seed], SHARED_STEPS, SimulationOptions("storm", 1, 5)).breaks
+
+
 def test_a_machine_may_be_lost_between_two_pieces_of_a_tensor():
     assert not run_seeds(range(1175, 1176), JOINED, SimulationOptions("storm", 1, 5)).breaks

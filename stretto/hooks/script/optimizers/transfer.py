@@ -16,6 +16,8 @@ from ...shared.parts import local_part, plain_parts
 
 SAVED_STEP: Final = "stretto_steps"
 """A key in the saved parameter groups. SGD counts no steps, and no optimizer counts the skipped ones."""
+SAVED_IN_REPLAY: Final = "stretto_replayed"
+"""A key beside it, if the script was fast-forwarding. Its checkpoint then has the weights of another step."""
 _SCHEDULED: Final = ("lr", "momentum", "weight_decay")
 """The script has yet to fast-forward through some steps, in which its own schedule sets these."""
 

@@ -16,6 +16,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from stretto.errors import DataError
 from stretto.hooks.messages.data import DataOrder
 from stretto.hooks.messages.rounds import Resume
 from stretto.hooks.shared.assignments import Assignment, assignment_at
@@ -96,7 +97,9 @@ class SharedSteps:
         active = {status.machine for status in statuses if is_active(status, state)}
         placed = [one for one in participants if can_catch_up(one.report, one.global_step, state)]
         if not active:
-            return placed or list(participants)
+            candidates = placed or list(participants)
+            is_exact = state.round and self.sync_mode(state).is_synchronous
+            return _leave_out_ahead(state, candidates) if is_exact else candidates
         front = max((one.global_step for one in participants if one.machine in active), default=None)
         if front is not None:
             return [one for one in placed if one.global_step <= front]
@@ -356,6 +359,27 @@ class SharedSteps:
     def fraction_of(self, state: RunState, machine: int) -> float:
         assignments = state.sharing.assignments or (Assignment(0, self._config.first_fractions),)
         return assignment_at(assignments, state.global_step + 1).fraction_of(machine)
+
+
+def _leave_out_ahead(state: RunState, participants: Sequence[Participant]) -> list[Participant]:
+    """Return the new scripts that can continue the run's weights. One that has loaded a later checkpoint must wait.
+
+    It would skip the steps in between.
+
+    Raises:
+        DataError: all must wait, and a replay has written their checkpoints.
+    """
+    ahead = [one for one in participants if one.report.has_loaded_state and one.global_step > state.global_step]
+    others = [one for one in participants if one not in ahead]
+    usable = others or [one for one in ahead if not one.report.has_replayed_checkpoint]
+    if ahead and not usable:
+        raise DataError(
+            "all scripts that had the latest weights were lost, and the run's last copy ends after step "
+            f"{state.global_step:,}. The script of machine {ahead[0].machine} loads a later checkpoint, which was "
+            "written during a replay, with the weights of another step. The save stays. Delete that checkpoint, and "
+            "add --resume"
+        )
+    return usable
 
 
 def _is_finished(statuses: Sequence[Status], state: RunState, global_step: int) -> bool:
