@@ -182,11 +182,18 @@ def _install_features(
     def gather(place: str, own: str) -> list[str]:
         return [texts[0] for texts in rank.leader.gather(place, own, is_in_step=True).values()]
 
+    def gather_rows(own: bytes) -> list[bytes]:
+        return [*map(b64decode, gather(ROWS, b64encode(own).decode()))]
+
     def exchange(own: bytes) -> list[bytes]:
-        return rank.gradients.exchange_early(own) or [*map(b64decode, gather(ROWS, b64encode(own).decode()))]
+        return rank.gradients.exchange_early(own) or gather_rows(own)
+
+    def gather_sums(own: bytes) -> list[bytes]:
+        training.note_late_sums()
+        return gather_rows(own)
 
     training.on_estimates = lambda clause: _say(_ESTIMATES.format(clause))
-    values = WholeValues(exchange, training.note_estimates)
+    values = WholeValues(exchange, gather_sums, training.note_estimates)
     values.on_collecting = data.slices.keep_last_whole
     rank.backward.pack_slice = values.pack
     rank.backward.on_slices = values.after_pass

@@ -73,6 +73,7 @@ class Settings(Message):
         fractions: of a shared step, until the run assigns them anew.
         all_reduces: whether shared steps begin by all-reducing their gradients.
         begins_apart: whether a framework makes its first steps alone. A plain loop is told so at its first offer.
+        keeps_training: whether the run has no options, and so divides only what it can keep true.
         store_port: on a machine of ``--local``, the port that replaces those of ``torch.distributed``; else 0.
         parent_has_optimizer: whether the process that has started this one had created an optimizer.
         is_dry_run: whether ``stretto plan`` only times the first steps.
@@ -97,6 +98,7 @@ class Settings(Message):
     fractions: tuple[float, ...] = ()
     all_reduces: bool = False
     begins_apart: bool = False
+    keeps_training: bool = False
     store_port: int = 0
     parent_has_optimizer: bool = False
     briefing: Briefing = field(default_factory=Briefing)

@@ -10,8 +10,8 @@ from stretto.hooks.settings import Options
 
 OFF: Final = "off"
 BACKUP_LIMIT: Final = 5.0
-LACKS_SHARD: Final = "lacks-shard"
-"""With ``--local``, a file beside the saved states that marks a run which has left a shard untrained."""
+FLAWED: Final = "flawed"
+"""With ``--local``, a file beside the saved states that marks a run whose result must come with an error."""
 SHARED_PATHS_VARIABLE: Final = "STRETTO_SHARED_PATHS"
 """With ``--local``, the folder in which the copies of the command note what they do to their files."""
 

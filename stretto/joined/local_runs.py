@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from stretto.core.decoding import decode_json
 from stretto.errors import DataError, UsageError
 from stretto.joined.backup.reporting import AT_HOME
-from stretto.joined.launch import LACKS_SHARD, Launch
+from stretto.joined.launch import FLAWED, Launch
 from stretto.joined.launcher import check_own_variables, continuing, describe_stop, is_same_training, say
 from stretto.joined.same_command import Choice, Former, OtherTraining, Save, wait_for_first_steps
 from stretto.joined.saved.header import read_header
@@ -103,7 +103,7 @@ class _LocalRun:
         replace_file(self.path / "key", _key_of(launch).encode())
         replace_file(self.path / _FILES, msgspec.json.encode(checksums_of_command(launch.command)))
         replace_file(self.path / _LAUNCH, msgspec.json.encode(replace(launch, command=(), resumes=())))
-        for path in (self.stopped, self.states / CHANGED, self.states / LACKS_SHARD):
+        for path in (self.stopped, self.states / CHANGED, self.states / FLAWED):
             path.unlink(missing_ok=True)
         return replace(launch, saved_in=str(self.states))
 
@@ -138,7 +138,7 @@ def run_saved(launch: Launch, train: Callable[[Launch], int], resumed: str | Non
 
 def _end(run: _LocalRun, launch: Launch, code: int) -> int:
     if not code:
-        code = DataError.exit_code if (run.states / LACKS_SHARD).exists() else 0
+        code = DataError.exit_code if (run.states / FLAWED).exists() else 0
         run.remove()
     elif code - 128 in (signal.SIGINT, signal.SIGTERM):
         if is_stopped := code - 128 == signal.SIGINT:

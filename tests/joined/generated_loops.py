@@ -29,13 +29,20 @@ def classify(logits, labels, **options):
 
 LOSSES = {
     "mean": classify,
-    "class weights": lambda x, y: classify(x, y, weight=torch.linspace(0.5, 2, WORDS)),
+    "class weights": lambda x, y: classify(x, y, weight=torch.linspace(0.5, 2, L.outputs)),
     "smoothed": lambda x, y: classify(x, y, label_smoothing=0.1),
     "sum": lambda x, y: 0.1 * classify(x, y, reduction="sum"),
     "sum by the length": lambda x, y: classify(x, y, reduction="sum") / len(x),
     "tokens": lambda x, y: F.cross_entropy(x.flatten(0, 1), y.flatten()),
     "mask": lambda x, y: F.cross_entropy(x.mT, y, reduction="none").sum() / (y >= 0).sum(),
     "selection": lambda x, y: F.cross_entropy(x[y >= 0], y[y >= 0]),
+}
+
+METRICS = {
+    "tokens": lambda x, y: (x.argmax(2)[y >= 0] == y[y >= 0]).float().mean(),
+    "top 3": lambda x, y: (x[:, 0].topk(3).indices == y[:, :1]).sum(),
+    "confidence": lambda x, y: x[:, 0].softmax(1).amax(1).mean(),
+    "spread": lambda x, y: x[:, 0].std(),
 }
 
 
@@ -51,6 +58,10 @@ class Loop:
     failure: str = ""
     victim: int = 0
     failure_at: int = 9
+    outputs: int = WORDS
+    accumulate: int = 1
+    decisions: tuple = ()
+    metrics: tuple = ()
 
 
 def draw(seed):
@@ -71,6 +82,18 @@ def draw(seed):
         victim=rng.randrange(machines),
         failure_at=rng.randint(6, 20),
     )
+
+
+def draw_deciding(seed):
+    """Return the changes that make a loop of :func:`draw` decide by its training metrics, and often fail."""
+    rng = random.Random(f"deciding {seed}")
+    return {
+        "outputs": rng.choice([WORDS, WORDS, 6000]),
+        "accumulate": rng.choice([1, 1, 1, 3, 4]),
+        "decisions": tuple(rng.sample(["plateau", "best", "stops"], rng.randint(1, 3))),
+        "metrics": tuple(rng.sample(sorted(METRICS), rng.randint(0, 2))),
+        "failure": rng.choice(["", "restart", "loss"]),
+    }
 
 
 def make_sample(index):
@@ -94,7 +117,7 @@ class Model(nn.Module):
     def __init__(self):
         super().__init__()
         self.table = nn.Embedding(WORDS, 8, padding_idx=0)
-        self.head = nn.Linear(8, WORDS)
+        self.head = nn.Linear(8, L.outputs)
         self.temperature = nn.Parameter(torch.ones(()))
 
     def forward(self, words, sizes):
@@ -123,7 +146,7 @@ def compute_logits(model, teacher, table, words, sizes, indices):
             prior = teacher(words, sizes)
         logits = logits + prior
     if "fixed size" in L.habits:
-        logits = logits.view(L.batch, -1, WORDS)
+        logits = logits.view(L.batch, -1, L.outputs)
     if "temperature" in L.habits:
         logits = logits * model.temperature
     if "prior" in L.habits:
@@ -136,34 +159,23 @@ def train(model, teacher, loader):
     optimizer = torch.optim.SGD(model.parameters(), 0.1, 0.5)
     schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
     scaler = torch.amp.GradScaler("cpu", enabled="scaler" in L.habits)
-    table = torch.zeros(WORDS) if "prior" in L.habits else torch.zeros(L.samples, WORDS)
-    for _ in range(3):
+    table = torch.zeros(L.outputs) if "prior" in L.habits else torch.zeros(L.samples, L.outputs)
+    plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0, threshold=0.2)
+    history = []
+    for epoch in range(4 if L.decisions else 3):
         sums, kept = Counter(), []
         model.train()
-        for words, labels, sizes, indices in loader:
+        for number, (words, labels, sizes, indices) in enumerate(loader, 1):
             meet_fate(schedule.last_epoch)
             logits = compute_logits(model, teacher, table, words, sizes, indices)
             loss = LOSSES[L.loss](logits, labels)
             if "penalty" in L.habits:
                 loss = loss + 0.01 * model.head.weight.square().sum()
-            if "skips" in L.habits and not loss.isfinite():
+            if skips(loss, indices, schedule.last_epoch):
                 continue
-            if "skips by item" in L.habits and math.isnan(loss.item()):
-                continue
-            if (
-                "begins to skip" in L.habits
-                and schedule.last_epoch > 4
-                and math.isinf((loss / (indices % 50).min()).item())
-            ):
-                continue
-            optimizer.zero_grad()
-            scaler.scale(loss).backward()
-            if "clips" in L.habits:
-                scaler.unscale_(optimizer)
-                nn.utils.clip_grad_norm_(model.parameters(), 0.5)
-            scaler.step(optimizer)
-            scaler.update()
-            schedule.step()
+            scaler.scale(loss / L.accumulate if L.accumulate > 1 else loss).backward()
+            if not number % L.accumulate or number == len(loader):
+                update(model, optimizer, scaler, schedule)
             if "table" in L.habits:
                 table[indices] = logits[:, 0].detach().tanh()
             if "table from a list" in L.habits:
@@ -171,6 +183,7 @@ def train(model, teacher, loader):
             sums["samples"] += len(words)
             sums["loss"] += loss.item() * len(words)
             sums["accuracy"] += (logits.argmax(2) == labels)[:, 0].sum().item()
+            sums.update({name: METRICS[name](logits.detach(), labels).item() for name in L.metrics})
         for indices, values in kept:
             table = table.index_put((indices,), values)
         if "prior" in L.habits:
@@ -179,7 +192,41 @@ def train(model, teacher, loader):
         with torch.set_grad_enabled("evaluates on its loader" in L.habits):
             for words, labels, sizes, _ in loader:
                 sums["evaluated"] += classify(model(words, sizes.nan_to_num()), labels, reduction="sum").item()
-        yield {name: total / L.samples for name, total in sums.items()}
+        history.append({name: total / L.samples for name, total in sums.items()})
+        yield history[-1] | {"epoch": epoch, "rate": optimizer.param_groups[0]["lr"]}
+        if decide(model, plateau, history):
+            break
+
+
+def skips(loss, indices, step):
+    if "skips" in L.habits and not loss.isfinite():
+        return True
+    if "skips by item" in L.habits and math.isnan(loss.item()):
+        return True
+    return "begins to skip" in L.habits and step > 4 and math.isinf((loss / (indices % 50).min()).item())
+
+
+def update(model, optimizer, scaler, schedule):
+    if "clips" in L.habits:
+        scaler.unscale_(optimizer)
+        nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+    scaler.step(optimizer)
+    scaler.update()
+    optimizer.zero_grad()
+    schedule.step()
+
+
+def decide(model, plateau, history):
+    """Follow the training metrics of the epochs so far, and return whether to stop."""
+    *earlier, latest = history
+    if L.decisions:
+        Path(f"out-{MACHINE}").mkdir(exist_ok=True)
+        Path(f"out-{MACHINE}/epochs.txt").write_text(str(len(history)))
+    if "plateau" in L.decisions:
+        plateau.step(latest["loss"])
+    if "best" in L.decisions and all(latest["accuracy"] > one["accuracy"] for one in earlier):
+        torch.save({"epoch": len(earlier), "weights": model.state_dict()}, f"out-{MACHINE}/best.pt")
+    return "stops" in L.decisions and bool(earlier) and latest["loss"] > 0.93 * earlier[-1]["loss"]
 
 
 def main():

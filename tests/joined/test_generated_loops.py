@@ -1,8 +1,10 @@
 """A sliced loop prints numbers of the right size, and "It matches" is said only of the script's own model."""
 
+import os
 import re
 import sys
 from dataclasses import replace
+from pathlib import Path
 
 import generated_loops
 import pytest
@@ -54,6 +56,37 @@ def check(join, monkeypatch):
 def test_a_loop_prints_and_trains_as_it_does_alone_or_gets_no_claim(check, seed, record_property):
     said = check(seed)
     record_property("outcome", ("slice each batch" in said, "It matches" in said, "unless the loop" in said))
+
+
+@pytest.mark.parametrize("seed", list_seeds([1, 2], [3, 4, 5, 6, 7, 8]))
+def test_without_options_a_loop_ends_with_its_own_weights_decisions_metrics_and_files_or_fails(
+    join, monkeypatch, seed, record_property
+):
+    """Only the metrics of a step in which a machine was lost may be estimates, and the result line then says so."""
+    scripted_policy.share_if_possible(monkeypatch)
+    changes = generated_loops.draw_deciding(seed)
+    print(loop := replace(generated_loops.draw(seed), **changes))
+    file = generated_loops.__file__
+    words = [sys.executable, file, str(seed), "alone", *(f"{name}={x!r}" for name, x in changes.items())]
+    assert forked.ForkedPopen(words).wait() == 0
+    ended = join(str(seed), "--output=out-{machine}", chooses=True, file=file, **changes | {"machines": loop.machines})
+    has_estimates = "unless the loop decides" in ended.said
+    outcome = "fails" if ended.code else "alone" if "the script running alone" in ended.said else "shared"
+    record_property("outcome", outcome + " with estimates" * has_estimates)
+    assert loop.failure or not (ended.code or has_estimates)
+    if ended.code:
+        return
+    assert "It matches" in ended.said
+    machine = re.search(r"the result is that of machine (\d)", ended.said)[1]
+    alone, joined = torch.load("alone.pt"), ended.saved(machine)
+    tolerance = 0.05 if has_estimates else 1e-4
+    assert joined["printed"] == [pytest.approx(one, rel=tolerance, abs=tolerance / 10) for one in alone["printed"]]
+    torch.testing.assert_close(joined["weights"], alone["weights"], rtol=0, atol=1e-4)
+    assert sorted(os.listdir(f"out-{machine}")) == sorted(os.listdir("out-alone"))
+    assert Path(f"out-{machine}/epochs.txt").read_text() == Path("out-alone/epochs.txt").read_text()
+    if "best" in loop.decisions and not has_estimates:
+        best, true = (torch.load(f"out-{name}/best.pt") for name in (machine, "alone"))
+        torch.testing.assert_close(best, true, rtol=0, atol=1e-4)
 
 
 def test_all_machines_skip_the_batch_that_one_skips_and_evaluate_all_samples(check):

@@ -144,7 +144,7 @@ def accumulates(reads):
     model, optimizer, loader = set_up(8, drop_last=True)
     total, before, kept = 0, torch.zeros(()), []
     for number, (x, y) in zip(range(1, 41), loader, strict=False):
-        loss = F.cross_entropy(model(x), y)
+        loss = F.cross_entropy(scores := model(x), y)
         if reads == "before":
             before += loss.detach()
         (loss := loss / 4).backward()
@@ -154,6 +154,7 @@ def accumulates(reads):
             optimizer.step()
             optimizer.zero_grad()
             yield total, before.item(), loss.item() if reads == "last" else 0
+        total += (scores.argmax(1) == y).sum().item() if reads == "accuracy" else 0
     yield [x.item() for x in kept]
 
 
@@ -165,6 +166,115 @@ def pairs_what_it_cannot_get(cause):
         truth = x[:, :CLASSES].argmax(1)
         truth = torch.tensor(truth.tolist()) if cause == "list" else truth
         yield (truth == y).float().mean().item(), truth.tolist() == y.tolist()
+
+
+class Tagger(nn.Sequential):
+    """Its logits are too large to travel."""
+
+    def __init__(self):
+        super().__init__(nn.Embedding(CLASSES, 8), nn.Linear(8, 2000))
+
+    def forward(self, words, labels=None):
+        logits = super().forward(words)
+        return logits if labels is None else (F.cross_entropy(logits.flatten(0, 1), labels.flatten()), logits)
+
+
+def set_up_texts(*, pads=False):
+    """About a third of the labels are ignored. With ``pads``, a batch is as long as its longest text."""
+
+    def collate(samples):
+        words, labels = map(torch.stack, zip(*samples, strict=True))
+        length = int((labels >= 0).any(0).nonzero().max()) + 1 if pads else None
+        return words[:, :length].clone(), labels[:, :length].clone()
+
+    torch.manual_seed(0)
+    words = torch.randint(CLASSES, (SAMPLES, 24))
+    labels = words.where(torch.arange(24) < torch.randint(8, 25, (SAMPLES, 1)), -100)
+    model = Tagger()
+    loader = DataLoader(TensorDataset(words, labels), 16, shuffle=True, collate_fn=collate)
+    return model, torch.optim.SGD(model.parameters(), 0.5), loader
+
+
+def predicts_tokens():
+    model, optimizer, loader = set_up_texts()
+    criterion = nn.CrossEntropyLoss()
+    correct = torch.zeros((), dtype=torch.int64)
+    for words, labels in loader:
+        logits = model(words)
+        loss = criterion(logits[:, :-1].reshape(-1, 2000), labels[:, :-1].reshape(-1))
+        before = loss.item()
+        update(optimizer, loss)
+        mask = labels != -100
+        correct += ((logits.argmax(-1) == labels) & mask).sum()
+        accuracy = (logits[mask].argmax(1) == labels[mask]).float().mean()
+        by_position = F.cross_entropy(logits.transpose(1, 2), labels, reduction="none").mean(0)
+        yield before, loss.exp().item(), accuracy.item(), mask.sum().item(), by_position.tolist()
+    yield correct.item()
+
+
+def gets_its_masked_loss():
+    model, optimizer, loader = set_up_texts(pads=True)
+    for words, labels in loader:
+        loss, logits = model(words, labels)
+        before = loss.item()
+        update(optimizer, loss / 2)
+        yield before, loss.item(), (logits[labels >= 0].argmax(1) == labels[labels >= 0]).sum().item()
+
+
+def reads_only_its_loss():
+    model, optimizer, loader = set_up_texts()
+    for number, (words, labels) in enumerate(loader):
+        if number == 9 and MACHINE == "1" and not Path("failed").exists():
+            Path("failed").touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        update(optimizer, loss := F.cross_entropy(model(words).flatten(0, 1), labels.flatten()))
+        yield loss.item()
+
+
+def reconstructs():
+    """Its noise is too faint to change a number."""
+    encoder, optimizer, loader = set_up(outputs=6)
+    optimizer.add_param_group({"params": (decoder := nn.Linear(3, 1024)).parameters()})
+    for x, _ in loader:
+        mean, log_variance = encoder(x).chunk(2, 1)
+        made = decoder(mean + 1e-9 * torch.randn_like(mean))
+        error = F.mse_loss(made, x + 1e-9 * torch.randn(len(x), 1024), reduction="sum") / len(x)
+        divergence = (mean.square() + log_variance.exp() - log_variance).sum(1).mean()
+        update(optimizer, 0.01 * (error + divergence))
+        yield error.item(), divergence.item(), (made - x).abs().mean().item()
+
+
+def segments():
+    model, optimizer, loader = set_up(outputs=10_240)
+    for x, _ in loader:
+        masks = (x > 0).float()[:, None].expand(-1, 10, -1)
+        logits = model(x).view(len(x), 10, 1024)
+        update(optimizer, loss := F.binary_cross_entropy_with_logits(logits, masks))
+        found = logits.sigmoid().detach()
+        dice = 2 * (found * masks).sum((0, 2)) / (found.sum((0, 2)) + masks.sum((0, 2)))
+        yield loss.item(), dice.tolist()
+
+
+class MeanByLength(nn.Module):
+    def forward(self, x):
+        return x.sum() / len(x)
+
+
+def reads_no_plain_sum(what):
+    model, optimizer, loader = set_up_texts(pads=what == "padding")
+    metrics = {
+        "spread": lambda x, y: x.std(),
+        "neighbors": lambda x, y: (x[1:] * x[:-1]).mean(),
+        "centered": lambda x, y: (x - x.mean(0)).square().mean(),
+        "ranks": lambda x, y: x.softmax(0).square().sum(),
+        "length": lambda x, y: x[y >= 0].sum() / len(x[y >= 0]),
+        "length in a module": lambda x, y: MeanByLength()(x[y >= 0]),
+        "padding": lambda x, y: (x.argmax(2) == y).float().mean(),
+    }
+    for _ in range(2):
+        for words, labels in loader:
+            update(optimizer, F.cross_entropy((logits := model(words)).flatten(0, 1), labels.flatten()))
+            yield metrics[what](logits.detach(), labels).item()
 
 
 class Weighted(Classifier):
@@ -323,7 +433,42 @@ def test_whole_labels_never_meet_rows_that_have_not_traveled(join, cause):
     alone, ended = train(join, "pairs_what_it_cannot_get", UNEVEN, cause=cause)
     assert "slice each batch" in ended.said and ended.saved(0) == ended.saved(1) == alone
     assert "Some training metrics are estimates" in ended.said and "unless the loop decides" in ended.said
-    assert ("too large to send" in ended.said) == (cause == "large outputs")
+
+
+@pytest.mark.parametrize("shares", [UNEVEN, "--share=2,2,1"])
+@pytest.mark.parametrize("loop", ["predicts_tokens", "reconstructs", "segments", "gets_its_masked_loss"])
+def test_sums_and_means_of_large_outputs_are_those_of_the_script_alone(join, loop, shares):
+    alone, ended = train(join, loop, shares)
+    assert "slice each batch" in ended.said and "estimates" not in ended.said and "unless the loop" not in ended.said
+    for machine in (0, 1):
+        torch.testing.assert_close(ended.saved(machine), alone, rtol=1e-4, atol=1e-5)
+
+
+@pytest.mark.parametrize(
+    "what", ["spread", "neighbors", "centered", "ranks", "length", "length in a module", "padding"]
+)
+def test_without_options_one_machine_trains_a_loop_whose_metric_would_be_an_estimate(join, monkeypatch, what):
+    scripted_policy.share_if_possible(monkeypatch)
+    ended = join("reads_no_plain_sum", file=__file__, chooses=True, what=what)
+    assert "begins the training again alone" in ended.said and "metrics are estimates, because" in ended.said
+    assert ended.code == 0 and "It matches the script running alone" in ended.said
+    assert forked.ForkedPopen([sys.executable, __file__, "reads_no_plain_sum", "alone", f"what={what!r}"]).wait() == 0
+    torch.testing.assert_close(ended.saved(0), ended.saved("alone"))
+
+
+def test_without_options_a_metric_after_the_backward_pass_of_a_micro_batch_is_computed(join, monkeypatch):
+    scripted_policy.share_if_possible(monkeypatch)
+    ended = join("accumulates", file=__file__, chooses=True, reads="accuracy")
+    assert "share the micro-batches" in ended.said and "estimates" not in ended.said
+    assert forked.ForkedPopen([sys.executable, __file__, "accumulates", "alone", "reads='accuracy'"]).wait() == 0
+    for machine in (0, 1):
+        torch.testing.assert_close(ended.saved(machine), ended.saved("alone"), rtol=1e-4, atol=1e-5)
+
+
+def test_the_loss_of_large_outputs_has_the_samples_of_a_lost_machine(join):
+    alone, ended = train(join, "reads_only_its_loss", "--share=1,1,1")
+    assert "restarted" in ended.said and "missed no sample" in ended.said and "estimates" not in ended.said
+    torch.testing.assert_close(ended.saved(0), alone, rtol=1e-4, atol=1e-5)
 
 
 def test_making_up_for_an_estimate_changes_no_weight_and_leaves_a_metric_positive(join):

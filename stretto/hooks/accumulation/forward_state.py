@@ -35,6 +35,7 @@ class ForwardState:
         seeded: returns a context in which the CPU's generators follow a seed.
         is_busy: whether a module or a backward pass runs. What happens in there is not tracked.
         can_defer: false for good once something has forbidden it.
+        may_estimate_metrics: whether a skipped micro-batch gets estimates for what the loop reduces after backward().
         updates: the calls of ``optimizer.step()``.
     """
 
@@ -56,6 +57,7 @@ class ForwardState:
         self.parking = Parking()
         self.is_busy = False
         self.can_defer = True
+        self.may_estimate_metrics = True
         self.updates = 0
 
     def busy(self) -> AbstractContextManager[None]:

@@ -47,6 +47,7 @@ class AccumulatingLoop:
         self._settings = settings
         self._controller = data.controller
         self._state = ForwardState(partial(CommonState, data.streams), data.shortcuts, say, self._on_estimates)
+        self._state.may_estimate_metrics = not settings.keeps_training
         self._frozen = FrozenCalls(self._state, self._may_skip_frozen, say)
         self._forwards = ForwardPasses(self._state, self._begin_micro_batch, self._frozen)
         self._compared_interval = _COMPARED_STEPS

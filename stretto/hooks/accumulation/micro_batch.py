@@ -152,6 +152,8 @@ class MicroBatch:
         example = self._state.examples.find(key, sizes, is_module=call.module is not None)
         if example is None:
             self.compute()
+        elif self.has_backward and not self._state.may_estimate_metrics and not all(x.shape for x in example.tensors):
+            self._require("the script computes a metric after backward(). Computing it before would save that time")
         inputs = call.sum_up_inputs() if self._place.is_compared else []
         lineage = Lineage([slot_of(x).lineage for x in call.tracked], inputs)
         parking = None if self._tape is None else self._state.parking

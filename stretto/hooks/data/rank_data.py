@@ -233,6 +233,8 @@ class RankData:
             pass_seconds=self.slices.verdict.pass_seconds,
             fills_table=self.slices.verdict.fills_table,
             has_estimates=bool(self.controller.training.estimates),
+            lasting_estimates=self.controller.training.lasting_estimates,
+            has_late_sums=self.controller.training.has_late_sums,
         )
 
     @property

@@ -149,7 +149,7 @@ class Filling:
         if not has_parameters(module):  # A loss or a metric is a part of the loop.
             call = partial(proceed, module)
             is_of_loop = self.batch is not None and self.batch.of_pass is not None
-            return self.values.call(call, "module", args, kwargs) if is_of_loop else call(*args, **kwargs)
+            return self.values.call_module(call, module, args, kwargs) if is_of_loop else call(*args, **kwargs)
         self._inputs.update({id(x): x for x in list_tensors((args, kwargs))})
         if (batch := self.batch) is None:
             assert self.observe is not None

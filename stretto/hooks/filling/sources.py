@@ -16,6 +16,7 @@ from torch import Tensor
 from ..calls.trees import list_children
 from ..shared.dtypes import pack_tensors, unpack_tensors
 from .layouts import Layout
+from .partial_sums import PartialSum, add_up
 from .rows import Rows
 from .tape import View
 
@@ -42,12 +43,11 @@ class Source(NamedTuple):
     def assemble(self, key: str, parts: list[Part]) -> None:
         """It stays unknown if the parts do not fit each other, as sequences with different padding do not."""
         with suppress(LookupError, RuntimeError):
-            pieces = [(part.tensors[key], part.stop - part.start) for part in parts]
             if (rows := self.rows) is None:
-                mean = sum(x.double() * samples for x, samples in pieces) / parts[-1].stop
-                self.view.store(torch.as_tensor(mean).to(self.view.dtype))
+                self.view.store(add_up(key, [part.tensors for part in parts]).to(self.view.dtype))
             else:
-                split = [x.unflatten(rows.dim, (rows.outer, samples, rows.inner)) for x, samples in pieces]
+                sizes = [(rows.outer, part.stop - part.start, rows.inner) for part in parts]
+                split = [part.tensors[key].unflatten(rows.dim, size) for part, size in zip(parts, sizes, strict=True)]
                 self.view.store(torch.cat(split, rows.dim + 1).flatten(rows.dim, rows.dim + 2))
 
 
@@ -65,6 +65,9 @@ class OwnRows:
 
     def add(self, key: str, own: Tensor) -> None:
         self._part.tensors[key] = own.detach().clone()
+
+    def add_sum(self, key: str, own: PartialSum) -> None:
+        self._part.tensors.update(own.name_tensors(key))
 
     def pack(self) -> bytes:
         start, stop, tensors = self._part

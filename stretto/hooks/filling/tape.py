@@ -1,11 +1,14 @@
 """Repeats the operations that a loop makes on a filled batch, with the values of the whole batch.
 
 The tape follows storages, so a view needs no entry, and a write through one reaches all others. The script's own
-tensors keep their repeated rows, which fit each other and its backward pass.
+tensors keep their repeated rows, which fit each other and its backward pass. If the rows of a sum or a mean
+have not traveled, the tape waits for the machines' partial sums.
 """
 
 from __future__ import annotations
 
+import math
+from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import Flag, auto
@@ -13,6 +16,7 @@ from functools import cache, reduce
 from operator import or_
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
+from zlib import crc32
 
 import torch
 from torch import Tensor
@@ -22,11 +26,15 @@ from ..shared.torch_internals import (
     count_writes,
     is_alive,
     list_written,
+    name_arguments,
     name_operation,
     without_functions,
     without_modes,
 )
+from .partial_sums import PartialSum, reduce_own
+from .samples import Operands, Samples, follow
 
+_MAX_SUM_BYTES: Final = 1 << 16
 _MAX_COPIED_BYTES: Final = 1 << 22
 """The loop may write into a larger tensor of its own, but that would take long to copy in each step."""
 
@@ -48,12 +56,26 @@ class Value:
         batch: the number of the batch that has last changed it.
         has_rows: whether it may have single samples. Otherwise it sums them up, as a loss or a count does.
         whole: None while the tape has not run, and if that cannot compute it.
+        samples: its rows, if each follows from one sample of the present batch.
+        is_doubtful: whether the tape may turn out to lack the other machines' rows of it.
+        lineage: a checksum of the operations from which it follows. It is the same on all machines.
     """
 
     batch: int
     has_rows: bool
     origin: Origin = Origin.NONE
     whole: torch.UntypedStorage | None = None
+    samples: Samples | None = None
+    is_doubtful: bool = False
+    lineage: int = 0
+
+
+@dataclass
+class AwaitedSum:
+    """A result that the machines' partial sums give. Its ``whole`` value stays None if one of them is missing."""
+
+    has_arrived: bool = False
+    whole: Tensor | None = None
 
 
 class View(NamedTuple):
@@ -107,6 +129,7 @@ class _Entry(NamedTuple):
     arguments: Any
     written: list[Value]
     results: list[View | None]
+    sums: list[AwaitedSum]
 
 
 class Tape:
@@ -116,6 +139,9 @@ class Tape:
         batch, size: the number of the present batch, and the samples of the latest filled one.
         has_joined_batches: whether an operation has taken the rows of an earlier batch.
         is_of_model: returns whether a tensor has the memory of a weight or a buffer. Those are never written.
+        sums: those that have yet to arrive, by their keys.
+        send_sum: gets this machine's part of each, with its key.
+        sees_sizes: false while the loop could read the length of a selection unseen.
     """
 
     def __init__(self) -> None:
@@ -125,6 +151,10 @@ class Tape:
         self.size = 1
         self.is_of_model: Callable[[Tensor], bool] = lambda _: False
         self.has_joined_batches = False
+        self.sums: dict[str, AwaitedSum] = {}
+        self.send_sum: Callable[[str, PartialSum], None] = lambda *_: None
+        self.sees_sizes = True
+        self._lineages = Counter[int]()
 
     @property
     def has_entries(self) -> bool:
@@ -158,10 +188,28 @@ class Tape:
         value = self.find(x)
         return None if value is None or value.whole is None else describe(x, value).look_up()
 
+    def adopt(self, x: Tensor) -> None:
+        """The script's own tensor has the whole value."""
+        if (value := self.find(x)) is not None and value.whole is None:
+            describe(x, value).store(x.clone())
+
+    def is_selection(self, x: Tensor) -> bool:
+        with without_functions():
+            value = self.find(x)
+        return value is not None and value.samples is not None and value.samples.is_selection
+
     def clear(self) -> None:
         self.values.clear()
         self.has_joined_batches = False
         self._entries = []
+        self.sums = {}
+
+    def begin_next_batch(self) -> None:
+        self.batch += 1
+        self.sums = {}
+        self._lineages.clear()
+        for value in self.values.values():
+            value.samples = None
 
     def forget_batch(self) -> None:
         """Keep only the values of the earlier batches."""
@@ -180,22 +228,77 @@ class Tape:
         origin = reduce(or_, (value.origin for _, value in followed))
         has_gradient = any(x.requires_grad for x, _ in followed)
         self.has_joined_batches |= any(value.has_rows and value.batch < self.batch for _, value in followed)
-        written = [self._prepare_write(x) for x in list_written(operation, args, kwargs)]
+        targets = list_written(operation, args, kwargs)
+        written = [*map(self._prepare_write, targets)]
         is_repeatable = _is_repeatable(operation) and not self._has_unseen_rows(operation, args, inputs)
-        arguments = _map_arguments(lambda x: _Argument(x, self.find(x)), Tensor, args, kwargs)
+        arguments = None
+        if is_repeatable:
+            arguments = _map_arguments(lambda x: _Argument(x, self.find(x)), Tensor, args, kwargs)
 
         result = operation(*args, **kwargs)
+        results = list_tensors(result)
+        operands = self._find_operands(operation, args, kwargs, inputs, followed)
+        lineage = _find_lineage(operation, [value.lineage for _, value in followed])
+        is_doubtful = not is_repeatable or any(value.is_doubtful for _, value in followed)
+        sums = []
+        if operands is not None and is_doubtful and not written:
+            sums = self._begin_sums(operands, results, lineage, is_score=Origin.OUTPUTS in origin and not has_gradient)
         views: list[View | None] = []
-        for x in list_tensors(result):
-            is_new = is_dense(x) and self.find(x) is None
-            value = self.add(x, has_rows=has_rows or self.may_have_rows(x)) if is_new else None
+        changed = list(zip(targets, written, strict=True))
+        for x in results:
+            is_new = is_dense(x) and self.find(x) is None and not (operands and operands.is_constant(x))
+            value = self.add(x, has_rows=not sums and (has_rows or self.may_have_rows(x))) if is_new else None
             views.append(None if value is None else describe(x, value))
-        for value in (*written, *(view.value for view in views if view is not None)):
+            changed += [] if value is None else [(x, value)]
+        for x, value in changed:
+            _follow_samples(value, x, operands)
+            if value.samples is not None and value.samples.is_selection:
+                arguments = None  # (the whole batch selects another number of rows)
+            value.is_doubtful |= is_doubtful or arguments is None
+            value.lineage = lineage
             value.batch = self.batch
             value.origin |= origin | Origin.LOSS if has_gradient and not value.has_rows else origin
-        if written or any(views):
-            self._entries.append(_Entry(operation, arguments if is_repeatable else None, written, views))
+        if changed:
+            self._entries.append(_Entry(operation, arguments, written, views, sums))
         return result
+
+    def _find_operands(
+        self, operation: Any, args: Any, kwargs: Any, inputs: list[Tensor], followed: list[tuple[Tensor, Value]]
+    ) -> Operands | None:
+        """Return None unless all tensors that follow from the batch have a row for each sample."""
+        places = {}
+        for x, value in followed:
+            place = None if value.samples is None else value.samples.locate(x)
+            if place is None or (place.samples.is_selection and not self.sees_sizes):
+                return None
+            places[id(x)] = place
+        is_selecting = name_operation(operation) in ("index", "masked_select")
+        if operation.namespace != "aten" or (is_selecting and not self.sees_sizes):
+            return None
+        return Operands(operation, name_arguments(operation, args, kwargs), inputs, places)
+
+    def _begin_sums(
+        self, operands: Operands, results: list[Tensor], lineage: int, *, is_score: bool
+    ) -> list[AwaitedSum]:
+        """Send this machine's parts, if the operation adds up the samples.
+
+        A score or a plain mean may include padding, so the slices must have as much. A loss is known to include none.
+        """
+        if any(x.nbytes > _MAX_SUM_BYTES for x in results) or not (parts := reduce_own(operands)):
+            return []
+        self._lineages[lineage] += 1
+        key = f"sum {lineage} {self._lineages[lineage]}"
+        x = operands.named["self"]
+        place = operands.places.get(id(x))
+        may_count_padding = is_score or (operands.name == "mean" and not x.requires_grad)
+        if place is not None and may_count_padding and not operands.is_loss_of_classes:
+            others = (length for dim, length in enumerate(x.shape) if dim != place.rows.dim)
+            key += f" of {math.prod(others) * place.rows.outer * place.rows.inner}"
+        sums = {f"{key} {number}": AwaitedSum() for number in range(len(parts))}
+        for name, part in zip(sums, parts, strict=True):
+            self.send_sum(name, part)
+        self.sums |= sums
+        return list(sums.values())
 
     def _prepare_write(self, x: Tensor) -> Value:
         """Follow a tensor that is older than the batch, such as a running sum, from its present content on."""
@@ -214,14 +317,41 @@ class Tape:
         return any(self.find(x) is None and self.may_have_rows(x) for x in inputs)
 
     def run(self) -> None:
-        """Call it without modes, once the batch and the outputs have their values."""
+        """Call it without modes, once the batch and the outputs have their values. It stops where a sum must arrive."""
         entries, self._entries = self._entries, []
-        for entry in entries:
+        for number, entry in enumerate(entries):
             try:
                 _repeat(entry)
-            except (LookupError, RuntimeError):  # (a mask selects another number of elements, for example)
-                for value in (*entry.written, *(view.value for view in entry.results if view is not None)):
-                    value.whole = None
+            except (LookupError, RuntimeError):  # (the slices have different padding, for example)
+                if not all(one.has_arrived for one in entry.sums):
+                    self._entries = entries[number:]
+                    return
+                _take_sums(entry)
+
+
+def _find_lineage(operation: Any, of_inputs: list[int]) -> int:
+    """Copies do not count, since a machine with another device makes other ones."""
+    name = name_operation(operation)
+    return of_inputs[0] if name in ("to_copy", "clone") else crc32(f"{name} {of_inputs}".encode())
+
+
+def _follow_samples(value: Value, x: Tensor, operands: Operands | None) -> None:
+    """An operation has created or written ``x``."""
+    place = None if operands is None else follow(operands, x)
+    if operands is None or place is None:
+        value.samples = None
+    elif id(x) not in operands.places:  # (otherwise it keeps them, also beyond this view)
+        value.samples = place.mark(x)
+        value.has_rows |= value.samples is not None
+
+
+def _take_sums(entry: _Entry) -> None:
+    """Give the results of an operation that cannot be repeated their sums. Any others are unknown."""
+    for value in (*entry.written, *(view.value for view in entry.results if view is not None)):
+        value.whole = None
+    for view, one in zip(entry.results, entry.sums, strict=False):
+        if view is not None and one.whole is not None:
+            view.store(one.whole.reshape(view.shape).to(view.dtype))
 
 
 def _map_arguments(function: Callable[[Any], Any], kind: type, args: Any, kwargs: Any) -> tuple[Any, Any]:

@@ -3,7 +3,8 @@
 The small ``sources`` travel with the gradients, and the ``tape`` repeats on them what the loop has computed. A read,
 as with ``item()`` or ``tolist()``, then returns the whole value. The loop's own tensors keep those of the slice until
 its next batch, so that they fit each other. Then its running sums get theirs, and one batch later the rows that it
-keeps.
+keeps. Large sources stay, and only the ``partial_sums`` of their losses and metrics travel. A metric of those that the
+loop computes after its backward pass takes a round trip.
 
 Before the last backward pass, a read may decide what the loop does with its slice. So only losses and scores are read
 whole there, which takes a round trip.
@@ -15,10 +16,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final
 from weakref import WeakSet
+from zlib import crc32
 
 import torch
 from torch import Tensor
@@ -38,16 +40,19 @@ from ..shared.torch_internals import (
 from ..shared.unrecorded import unrecorded
 from .guards import is_loss
 from .layouts import Layout, fits, list_rows
+from .partial_sums import PartialSum, add_up, weigh_mean
 from .rows import Fill, Rows
-from .sources import MAX_BATCH_BYTES, MAX_OUTPUT_BYTES, OwnRows, Source, list_tensors_with_rows, unpack
+from .samples import mark_filled
+from .sources import MAX_BATCH_BYTES, MAX_OUTPUT_BYTES, OwnRows, Part, Source, list_tensors_with_rows, unpack
 from .tape import Origin, Tape, Value, describe, is_dense
 
 _FACTORIES: Final = frozenset(("arange", "eye", "full", "ones", "zeros"))
 """Their results may have the length of the batch, and yet depend on no sample."""
-_UNFOLLOWED: Final = frozenset(("backward", "grad", "shape", "size", "device", "dtype", "__len__"))
+_DRAWS: Final = frozenset(("rand", "randn", "randint"))
+_OF_SIZES: Final = frozenset(("shape", "size", "numel", "nelement", "__len__"))
+_UNFOLLOWED: Final = frozenset(("backward", "grad", "device", "dtype", *_OF_SIZES))
 _BATCH: Final = "the batch"
-_LARGE: Final = "the outputs of the model are too large to send"
-_UNREPEATABLE: Final = "they need large inputs, random numbers, a list, a selection by a mask, or compiled code"
+_UNREPEATABLE: Final = "they need a list, compiled code or padding, or more than sums and means of large tensors"
 _ROWS: Final = "the loop reads its predictions or labels before backward(), or beside lists or large inputs"
 _OFF: Final = b"off"
 """Tells the other machines that this one has only estimates, so that they do not wait for it."""
@@ -76,24 +81,29 @@ class WholeValues:
 
     Args:
         exchange: returns the attachments of all machines before a backward pass.
-        on_estimates: gets the reason whenever the loop is left with the values of its slice.
+        gather: the same afterward.
+        on_estimates: gets the reason whenever the loop is left with the values of its slice, and whether that lasts.
 
     Attributes:
         on_collecting: is called once the loop is seen to keep the rows of its batches.
+        count_items: returns what a masked loss that a model has returned is a mean over, if that is known.
         sees_loop: returns whether :meth:`call` gets the loop's calls at present.
     """
 
     def __init__(
         self,
         exchange: Callable[[bytes], list[bytes]] = lambda own: [own],
-        on_estimates: Callable[[str], None] = lambda _: None,
+        gather: Callable[[bytes], list[bytes]] = lambda own: [own],
+        on_estimates: Callable[..., None] = lambda *_, **__: None,
     ) -> None:
         self._exchange = exchange
+        self._gather = gather
         self._on_estimates = on_estimates
         self.on_collecting: Callable[[], None] = lambda: None
-        self._has_large_outputs = False
+        self.count_items: Callable[[Tensor], float | None] = lambda _: None
         self.sees_loop: Callable[[], bool] = bool
         self.tape = Tape()
+        self.tape.send_sum = self._send_sum
         self._operations = _Operations(self._on_operation)
         self._is_in_call = False
 
@@ -104,6 +114,8 @@ class WholeValues:
 
         # The present batch
         self._own: OwnRows | None = None  # None unless it is followed.
+        self._fill = Fill(1, 1)
+        self._is_taken_over = False  # Then no machine has the partial sums of the lost samples.
         self._awaited: dict[str, Source] = {}
         self._batch_layout: Layout = False
         self._has_masks = False
@@ -120,9 +132,11 @@ class WholeValues:
         with without_functions():
             is_fitting = fits(layout, content, fill.size)
         if not (self._gives_numbers and self.sees_loop() and is_fitting):
-            self._on_estimates(_UNREPEATABLE)
+            self._on_estimates(_UNREPEATABLE, is_lasting=self.sees_loop())
             return
         self.tape.size = fill.size
+        self._fill = fill
+        self._is_taken_over = False
         self._own = OwnRows(own.start, own.stop)
         self._batch_layout = layout
         self._passes_left = passes
@@ -131,7 +145,7 @@ class WholeValues:
         with _OwnWork():
             for x, rows in list_tensors_with_rows(layout, content):
                 if rows is not None:
-                    self._await(_BATCH, x, rows, partial(rows.cut, x.detach(), fill), MAX_BATCH_BYTES)
+                    self._await_rows(_BATCH, x, rows, partial(rows.cut, x.detach(), fill))
 
     def on_outputs(self, owner: str, layout: Layout, result: Any, filled: Any) -> None:
         """A model has returned ``result`` for the slice, and the loop gets ``filled``."""
@@ -141,27 +155,45 @@ class WholeValues:
         with _OwnWork():
             pairs = zip(list_tensors_with_rows(layout, filled), list_tensors_with_rows(layout, result), strict=True)
             for (x, rows), (own, _) in pairs:
-                if self._is_source(owner, x, rows):
-                    self._await(owner, x, rows, own.detach, MAX_OUTPUT_BYTES)
+                if rows is not None:
+                    self._await_rows(owner, x, rows, own.detach)
+                elif _is_number(x):
+                    self._await_mean(owner, x)
                 elif x.grad_fn is not None and find_base(x) is x:
                     self.tape.add_unknown([x])
 
-    def _is_source(self, owner: str, x: Tensor, rows: Rows | None) -> bool:
-        """A number that a model returns is a mean over the samples, unless it may be one over tokens."""
-        is_mean = owner != _BATCH and not self._has_masks and not x.ndim and x.is_floating_point()
-        return rows is not None or is_mean
-
-    def _await(self, owner: str, x: Tensor, rows: Rows | None, cut: Callable[[], Tensor], limit: int) -> None:
+    def _await_rows(self, owner: str, x: Tensor, rows: Rows, cut: Callable[[], Tensor]) -> None:
         assert self._own is not None
         key = self._own.name(owner)
-        if not is_dense(x) or self.tape.find(x) is not None or (rows is None and self.tape.is_of_model(x)):
+        if not is_dense(x) or self.tape.find(x) is not None:
             return
-        origin = Origin.BATCH if owner == _BATCH else Origin.OUTPUTS
-        value = self.tape.add(x, has_rows=rows is not None, origin=origin if rows else origin | Origin.LOSS)
-        if x.nbytes <= limit and (rows is not None or find_base(x) is x):
+        is_of_batch = owner == _BATCH
+        value = self.tape.add(x, has_rows=True, origin=Origin.BATCH if is_of_batch else Origin.OUTPUTS)
+        value.samples = mark_filled(x, rows, self._fill)
+        value.lineage = crc32(key.encode())
+        is_small = x.nbytes <= (MAX_BATCH_BYTES if is_of_batch else MAX_OUTPUT_BYTES)
+        may_be_padded = x.ndim > (1 if is_of_batch else 2) or x.shape[rows.dim] != self._fill.size
+        value.is_doubtful = may_be_padded or not is_small
+        if is_small:
             self._own.add(key, cut())
             self._awaited[key] = Source(describe(x, value), rows)
-        self._has_large_outputs |= owner != _BATCH and x.nbytes > limit
+
+    def _await_mean(self, owner: str, x: Tensor) -> None:
+        """A number that a model returns is a mean over the samples, or a loss over the items that its mask leaves."""
+        assert self._own is not None
+        key = self._own.name(owner)
+        if not is_dense(x) or self.tape.find(x) is not None or self.tape.is_of_model(x):
+            return
+        count = self.count_items(x) if self._has_masks else self._fill.own
+        is_idle = count is None and x.grad_fn is None  # Like rows, it does no harm until the loop reads it.
+        value = self.tape.add(x, has_rows=is_idle, origin=Origin.OUTPUTS | Origin.LOSS)
+        if count is not None and find_base(x) is x:
+            self._own.add_sum(key, weigh_mean(x.detach(), count))
+            self._awaited[key] = Source(describe(x, value), None)
+
+    def _send_sum(self, key: str, own: PartialSum) -> None:
+        if self._own is not None and not self._is_taken_over:
+            self._own.add_sum(key, own)
 
     def on_unfollowed_results(self, results: Any, arguments: Any = None) -> None:
         """Call it after a function that the tape cannot repeat. Without ``arguments``, it has taken the batch."""
@@ -172,7 +204,7 @@ class WholeValues:
     def end_batch(self, *, is_last: bool) -> None:
         """Call it when the loop has drawn another batch, or has left its loader."""
         if any(Origin.OUTPUTS in source.view.value.origin for source in self._awaited.values()):
-            self._on_estimates("the loop has computed a batch without training on it")
+            self._on_estimates("the loop has computed a batch without training on it", is_lasting=False)
         if self._awaited:
             self._awaited = {}
             self.tape.forget_batch()
@@ -187,7 +219,7 @@ class WholeValues:
             self._kept_rows.clear()
         self._own = None
         self._passes_left = 0
-        self.tape.batch += 1
+        self.tape.begin_next_batch()
 
     def drop(self) -> None:
         """Leave the script's tensors as they are."""
@@ -197,13 +229,30 @@ class WholeValues:
         self._own = None
 
     def _give_up(self) -> None:
+        if self._is_taken_over:
+            self._lose_batch()
+            return
         self._gives_numbers = False
-        self._on_estimates(_LARGE if self._has_large_outputs else _UNREPEATABLE)
+        self._on_estimates(_UNREPEATABLE, is_lasting=True)
         self.drop()
+
+    def _lose_batch(self) -> None:
+        self._on_estimates("the labels and outputs of a machine have not arrived in one step", is_lasting=False)
+        self.drop()
+
+    def _run_tape(self) -> None:
+        """After the last backward pass, the sums that the tape waits for take a round trip."""
+        self.tape.run()
+        if self.tape.has_entries:
+            if self._own is None or self._is_taken_over:
+                self._take_sums([])
+            else:
+                self._receive((self._exchange if self._passes_left else self._gather)(self.pack()))
+            self.tape.run()
 
     def _give_up_if_unknown(self) -> None:
         """A number that cannot be computed does no harm until the loop reads or keeps it."""
-        self.tape.run()
+        self._run_tape()
         if any(value.whole is None and not value.has_rows for value in self.tape.values.values()):
             self._give_up()
 
@@ -226,13 +275,19 @@ class WholeValues:
             layout = next((one for one in layouts if fits(one, tree, size)), {})
             with _OwnWork():
                 for x, rows in list_tensors_with_rows(layout, tree) if layout else ():
-                    if self._is_source(owner, x, rows) and (key := whole.name(owner)) in self._awaited:
+                    is_source = rows is not None or (owner != _BATCH and _is_number(x))
+                    if not is_source or (key := whole.name(owner)) not in self._awaited:
+                        continue
+                    if rows is None:
+                        whole.add_sum(key, weigh_mean(x.detach(), 1))
+                    else:
                         whole.add(key, x)
 
         add(_BATCH, [self._batch_layout], whole_batch)
         yield add
         if self._own is not None:
             self._own = whole
+            self._is_taken_over = True
 
     def after_pass(self, attachments: list[bytes], loss: Tensor | None) -> None:
         """Take what has come with the sum of a backward pass's gradients, and give the ``loss`` its whole value."""
@@ -245,6 +300,8 @@ class WholeValues:
                 return
             self._own.clear()
             self._passes_left = max(0, self._passes_left - 1)
+            if loss is not None and self._is_taken_over:
+                self.tape.adopt(loss)  # It has come with the gradients of the whole batch.
             if loss is None or (whole := self.tape.look_up(loss)) is None:
                 self._give_up()
                 return
@@ -257,16 +314,25 @@ class WholeValues:
         if _OFF in attachments:
             self._give_up()
             return False
-        parts = unpack(attachments, self.tape.size) if self._awaited else []
-        if self._awaited and not parts:
-            self._on_estimates("the labels and outputs of a machine have not arrived in one step")
-            self.drop()
+        is_waiting = bool(self._awaited or self.tape.sums)
+        parts = unpack(attachments, self.tape.size) if is_waiting else []
+        if is_waiting and not parts:
+            self._lose_batch()
             return False
+        self._is_taken_over |= len(parts) == 1
+        self._take_sums(parts)
         for key, source in self._awaited.items():
             source.assemble(key, parts)
         self._awaited = {}
         self._write_copies()
         return True
+
+    def _take_sums(self, parts: list[Part]) -> None:
+        for key, awaited in self.tape.sums.items():
+            awaited.has_arrived = True
+            with suppress(KeyError):
+                awaited.whole = add_up(key, [part.tensors for part in parts]) if parts else None
+        self.tape.sums = {}
 
     # The script's tensors
 
@@ -290,9 +356,11 @@ class WholeValues:
         if tape.has_joined_batches or kept_batches == self._kept_rows.maxlen:
             self.on_collecting()
             if not self._gives_rows:
-                self._on_estimates(_ROWS)
+                self._on_estimates(_ROWS, is_lasting=True)
             elif is_last and not is_whole:
-                self._on_estimates("the loop collects its predictions, and its last batch was a slice")
+                self._on_estimates(
+                    "the loop collects its predictions, and its last batch was a slice", is_lasting=False
+                )
         for storage, value in kept:
             if self._gives_rows and value.whole is not None:
                 storage.copy_(value.whole)
@@ -304,6 +372,8 @@ class WholeValues:
             return x
         with _OwnWork():
             self.tape.run()
+            if self.tape.has_entries:  # (no script can ask for sums inside a sync point)
+                return x
             is_given = (value := self.tape.find(x)) is not None and (self._gives_rows or not value.has_rows)
             return whole if is_given and (whole := self.tape.look_up(x)) is not None else x
 
@@ -314,10 +384,10 @@ class WholeValues:
         with _OwnWork():
             if (value := self.tape.find(x)) is None or value.has_rows:
                 return None
-            if self._awaited:
+            if self._awaited or (self._passes_left and self.tape.sums):
                 self._copies.append(self.tape.call(torch.ops.aten.clone.default, (x.detach(),), {}))
                 return self._copies[-1]
-            self.tape.run()
+            self._run_tape()
             return None if (whole := self.tape.look_up(x)) is None else whole.clone()
 
     def _write_copies(self) -> None:
@@ -344,11 +414,11 @@ class WholeValues:
         """Before its backward pass, the loop may compute its targets from them."""
         self._gives_rows &= not self._passes_left
         if self._gives_rows:
-            self.tape.run()
+            self._run_tape()
         whole = self.tape.look_up(x) if self._gives_rows else None
         self._gives_rows = whole is not None
         if whole is None:
-            self._on_estimates(_ROWS)
+            self._on_estimates(_ROWS, is_lasting=True)
         if whole is None and not x.ndim:  # (it may be a count among a few samples)
             self._give_up()
         return whole
@@ -359,11 +429,13 @@ class WholeValues:
         is_count = not (is_score or Origin.LOSS in value.origin)
         if is_count and self._passes_left:
             if not self._is_in_call:  # (there, PyTorch checks its arguments)
-                self._on_estimates("the loop reads a count before backward()")
+                self._on_estimates("the loop reads a count before backward()", is_lasting=True)
             return None
         if self._awaited and not self._receive(self._exchange(self.pack())):
             return None
-        self.tape.run()
+        self._run_tape()
+        if not self.tape.values:  # The sums have not arrived.
+            return None
         whole = self.tape.look_up(x)
         if whole is None or (is_count and x.dtype == torch.bool and not whole.equal(x)):
             self._give_up()
@@ -378,20 +450,35 @@ class WholeValues:
 
     def call(self, function: Function, name: str, args: Any, kwargs: Any) -> Any:
         """Make a call of the loop. Only one that concerns the batch pays for a dispatch mode."""
-        if not self.tape.values or self._is_in_call or name in _UNFOLLOWED or is_transforming():
+        if not self.tape.values or self._is_in_call or is_transforming():
+            return function(*args, **kwargs)
+        if name in _UNFOLLOWED:
+            if name in _OF_SIZES and self.tape.is_selection(args[0]):
+                self._give_up()  # (that number is no tensor)
             return function(*args, **kwargs)
         if self.tape.follows_any((args, kwargs)):
             with assigned(self, "_is_in_call", True), self._operations:
                 return function(*args, **kwargs)
         result = function(*args, **kwargs)
-        if name in _FACTORIES:
-            self._add_constant(result)
+        if name in _FACTORIES or name in _DRAWS:
+            self._add_created(name, result)
         return result
 
-    def _add_constant(self, x: Tensor) -> None:
+    def call_module(self, call: Function, module: object, args: Any, kwargs: Any) -> Any:
+        """Call a module without parameters, such as a loss. What the script's own ones read of sizes is not seen."""
+        with assigned(self.tape, "sees_sizes", type(module).__module__.startswith("torch.nn.")):
+            return self.call(call, "module", args, kwargs)
+
+    def _add_created(self, name: str, x: Tensor) -> None:
+        """Follow a constant or noise that has the length of the batch. Each machine has other noise."""
         with _OwnWork():
-            if self._own is not None and is_dense(x) and self.tape.may_have_rows(x) and x.nbytes <= MAX_OUTPUT_BYTES:
-                self.tape.add(x, has_rows=True).whole = x.untyped_storage().clone()
+            if self._own is None or not (is_dense(x) and self.tape.may_have_rows(x)):
+                return
+            value = self.tape.add(x, has_rows=True)
+            value.is_doubtful = name in _DRAWS or x.nbytes > MAX_OUTPUT_BYTES
+            value.whole = None if value.is_doubtful else x.untyped_storage().clone()
+            if name not in ("arange", "eye") and len(x) == self._fill.size:
+                value.samples = mark_filled(x, Rows(x.ndim), self._fill)
 
     def _on_operation(self, operation: Any, args: Any, kwargs: Any) -> Any:
         if torch.Tag.data_dependent_output in operation.tags:  # (as in item(), or with a tensor as an index)
@@ -399,12 +486,16 @@ class WholeValues:
             return operation(*args, **kwargs)
         with without_functions():
             result = self.tape.call(operation, args, kwargs)
-        if name_operation(operation) in _FACTORIES:  # (inside a module)
-            self._add_constant(result)
+        if (name := name_operation(operation)) in _FACTORIES or name in _DRAWS:  # (inside a module)
+            self._add_created(name, result)
         elif not self._passes_left and self.tape.has_entries:
             with _OwnWork():
                 self.tape.run()
         return result
+
+
+def _is_number(x: Tensor) -> bool:
+    return not x.ndim and x.is_floating_point()
 
 
 class _Operations(TorchDispatchMode):

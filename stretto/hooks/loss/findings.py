@@ -93,6 +93,17 @@ class Findings:
         known[formula] = Reference(terms, samples)
         return known[formula]
 
+    def count_items(self, x: Tensor) -> float | None:
+        """Return what a tested loss, or a part of one, is a mean over; None for any other number."""
+        waiting = [formula for known in self._losses.values() for formula in known] if x.grad_fn is not None else []
+        while waiting:
+            formula = waiting.pop()
+            counts = [term.counts for term in read_terms(x, formula) or () if not term.is_penalty]
+            if counts and all(len(one) == 1 for one in counts):
+                return counts[0][0]
+            waiting += filter(None, formula.operands)
+        return None
+
     def note_python_numbers(self, reference: Reference, numbers: list[float]) -> None:
         """Numbers that change from one batch to the next may follow from what the script has read of it."""
         self.has_python_data_in_loop |= self._python_numbers.setdefault(reference, numbers) != numbers

@@ -94,6 +94,7 @@ class PlainLoop:
             guards = Guards(layout.guards, self._slices.latest or 0.0, self._gather, on_overruled, values.is_whole_loss)
             own = self._slices.find_own_rows(current)
             rows = layout.batches.get(current.source, False)
+            values.count_items = findings.count_items
             values.begin_batch(rows, content, fill, own, findings.passes, has_masks=findings.has_masks)
         elif self._controller.all_reduce.is_needed and count_ranks() > 1:
             self._controller.training.note_estimates("each machine has several ranks")

@@ -99,6 +99,9 @@ class DataState(Message):
         most_batches: for how many steps an update of the script's optimizers can stand.
         fills_table: whether the loop writes values of its batches into a tensor with a row for each sample.
         has_estimates: whether the script has read metrics of only this machine's samples.
+        lasting_estimates: why it would read those in each shared step, as a clause; empty if it would not.
+        has_late_sums: whether it computes metrics after its backward pass from outputs that do not travel. A script
+            that catches up then lacks those of its last replayed step.
     """
 
     fingerprints: dict[str, str] = field(default_factory=dict)
@@ -125,6 +128,8 @@ class DataState(Message):
     most_batches: int = MOST_BATCHES
     fills_table: bool = False
     has_estimates: bool = False
+    lasting_estimates: str = ""
+    has_late_sums: bool = False
 
     @property
     def turn_harm(self) -> str:

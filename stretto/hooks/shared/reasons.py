@@ -21,6 +21,7 @@ class Cause(Message, Enum):
     DIVIDED_CHECKPOINT = auto()
     DIVIDED_LAST_RUN = auto()
     UNEQUAL_STEPS = auto()
+    ESTIMATED_METRICS = auto()
 
     # Why the shards have their sizes
     SHARE_OPTION = auto()
@@ -72,8 +73,9 @@ class Cause(Message, Enum):
     # Why a machine is left out
     WRONG_GRADIENTS = auto()
 
-    # A saved run keeps only the sentence.
+    # A saved run keeps only the sentence, and whether that is a fault.
     SAVED = auto()
+    SAVED_FAULT = auto()
 
 
 _OF_SCRIPT: Final = frozenset(
@@ -91,6 +93,19 @@ _OF_SCRIPT: Final = frozenset(
         Cause.UNEQUAL_CHOICES,
     )
 )
+_FAULTS: Final = _OF_SCRIPT | {
+    Cause.INCOMPLETE_STEP,
+    Cause.WEIGHTS_DRIFTED,
+    Cause.OPTIMIZER_STATE_INCOMPLETE,
+    Cause.MISMATCHED_MICRO_BATCHES,
+    Cause.INEXACT_TAKEOVER,
+    Cause.DOUBTFUL_GRADIENTS,
+    Cause.OUTDATED_SLICES,
+    Cause.HIDDEN_GRADIENTS,
+    Cause.UNEQUAL_PARAMETERS,
+    Cause.UNEQUAL_PRECISION,
+    Cause.SAVED_FAULT,
+}
 
 
 @dataclass(frozen=True)
@@ -110,14 +125,22 @@ class Reason(Message):
         """Whether the script's own code makes shared steps differ, and not a failure or batch norm."""
         return self.cause in _OF_SCRIPT
 
+    @property
+    def is_fault(self) -> bool:
+        """Whether a run without options must not end with success.
+
+        It may if it differs only as another seed, DDP or a clock would make it, or in a way that the user has accepted.
+        """
+        return self.cause in _FAULTS
+
     def replaces(self, earlier: Reason | None) -> bool:
         """Return whether a run tells this deviation. It tells the first one, unless that was only a doubt.
 
-        Batch norm must not hide a reason to stop sharing.
+        A harmless one, such as batch norm, must not hide a fault.
         """
-        if earlier is not None and earlier.cause is Cause.SLICED_BATCH_NORM:
-            return self.needs_one_machine
-        return earlier is None or (earlier.is_doubt and not self.is_doubt)
+        if earlier is None or self.is_fault != earlier.is_fault:
+            return earlier is None or self.is_fault
+        return earlier.is_doubt and not self.is_doubt
 
 
 def because(cause: Cause, *details: str | int | float) -> Reason:

@@ -26,6 +26,8 @@ class ScriptTraining:
         has_taken_turns: whether the run has, so that each machine needs random numbers of its own.
         estimates: why the script has read metrics of only this machine's samples, as a clause; empty if it has not.
         on_estimates: gets that clause.
+        lasting_estimates: the first such clause that holds in later steps too.
+        has_late_sums: whether the machines have added up a metric after a backward pass.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -42,6 +44,8 @@ class ScriptTraining:
         self.configured_micro_batches = 1
         self.has_taken_turns = False
         self.estimates = ""
+        self.lasting_estimates = ""
+        self.has_late_sums = False
         self.on_estimates: Callable[[str], None] = lambda _: None
         self._deviation: Reason | None = None
         self._lack_of_state: Reason | None = None
@@ -51,10 +55,17 @@ class ScriptTraining:
         """Why an adapter doubts that the script trains as it does without Stretto. Most causes need shared work."""
         return self._lack_of_state if self.is_alone else self._deviation
 
-    def note_estimates(self, clause: str) -> None:
+    def note_estimates(self, clause: str, *, is_lasting: bool = False) -> None:
+        """They are lasting if the script's own code is the cause, so that one machine should train instead."""
+        if is_lasting and not self.lasting_estimates:
+            self.lasting_estimates = clause
         if not self.estimates:
             self.estimates = clause
-            self.on_estimates(clause)
+            if not (is_lasting and self._settings.keeps_training):  # (then the run says why one machine trains)
+                self.on_estimates(clause)
+
+    def note_late_sums(self) -> None:
+        self.has_late_sums = True
 
     @property
     def may_lack_micro_batches(self) -> bool:

@@ -21,7 +21,7 @@ from stretto.errors import DataError, UsageError
 from stretto.hooks.messages.leader import TrainingHistory
 from stretto.hooks.messages.rounds import HOLD_SECONDS
 from stretto.hooks.shared.checkpoints import list_whole, step_of
-from stretto.joined.launch import LACKS_SHARD, Launch
+from stretto.joined.launch import FLAWED, Launch
 from stretto.joined.machine.adapter import AgentCollectives
 from stretto.joined.machine.backup import MachineBackup
 from stretto.joined.machine.disk_tensors import DiskTensors
@@ -601,11 +601,11 @@ class ThisDisk(Disk):
             return f"Its files are in {folder_of(launch, self._machine or 0).absolute()}"
         return f"Its files are in {Path(final.folder, folder_of(launch, final.machine or 0))}{where}"
 
-    def note_untrained_shard(self) -> None:
+    def note_flawed_result(self) -> None:
         if self._folder is not None:
-            self._folder.write_note("lacks-shard", "yes")
+            self._folder.write_note("flawed", "yes")
         elif self._launch.saved_in:
-            Path(self._launch.saved_in, LACKS_SHARD).touch()
+            Path(self._launch.saved_in, FLAWED).touch()
 
     def deliver(self, holders: Sequence[Status], machine: int | None, state: RunState) -> bool:
         is_spare = state.use.trainer not in (None, machine)

@@ -135,7 +135,7 @@ class Disk:
         """Return the sentence that says where the result is; empty if a later line does."""
         return ""
 
-    def note_untrained_shard(self) -> None:
+    def note_flawed_result(self) -> None:
         """Let the launcher exit with an error, once it has the result."""
 
     def deliver(self, holders: Sequence[Status], machine: int | None, state: RunState) -> bool:

@@ -41,6 +41,7 @@ from stretto.joined.protocol.ports import Group, Host, Script, Transfers, Weight
 from stretto.joined.protocol.reporting.history import History
 from stretto.joined.protocol.reporting.notices import Notices
 from stretto.joined.protocol.reporting.outcome import (
+    describe_fault,
     describe_incomplete_step,
     describe_tally,
     describe_untrained_shards,
@@ -695,12 +696,13 @@ class Machine:
             advice = ". Once the cause is removed, --resume continues from the last save" * self._disk.can_resume
             return [Detail(account), *remarks[:-1], f"{remarks[-1]}{advice}"], ""
         included = events.update(state, data=(final.state_of_script or state).data)
-        if error := describe_untrained_shards(tally, statuses, final, state, config):
-            self._disk.note_untrained_shard()
+        error = describe_untrained_shards(tally, statuses, final, state, config)
+        if error := error or describe_fault(self.state, state, config):
+            self._disk.note_flawed_result()
         harm = error or warn_of_harm(tally, state, config)
         speedup = self._progress.finish(statuses, included, config, texts, harm)
         has_all_data = is_complete(tally, state)
-        is_news = self._notices.is_news(find_deviation(state))
+        is_news = not error and self._notices.is_news(find_deviation(state))
         verdict = summarize_model(state, config, has_all_data=has_all_data, explains=is_news)
         advice = self._progress.advice_for_speed
         lines = [Detail(account) if has_all_data else account, *remarks]

@@ -8,7 +8,7 @@ from stretto.hooks.messages.data import Probe
 from stretto.hooks.messages.leader import Decision
 from stretto.hooks.messages.rounds import Rates
 from stretto.hooks.settings import Options
-from stretto.hooks.shared.reasons import Reason
+from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.ledger import Ledger
@@ -176,8 +176,12 @@ class RunState(Struct, frozen=True, kw_only=True):
 
     def find_harm(self, config: RunConfig) -> Reason | None:
         """Return why a run without options must share no further steps."""
-        reason = self.all_reduce.deviation
-        return reason if config.keeps_training and reason is not None and reason.needs_one_machine else None
+        if not config.keeps_training:
+            return None
+        if (reason := self.all_reduce.deviation) is not None and reason.needs_one_machine:
+            return reason
+        clause = self.sharing.lasting_estimates
+        return because(Cause.ESTIMATED_METRICS, clause) if clause else None
 
     def of(self, machine: int | None) -> ReplicaProgress:
         return ReplicaProgress() if machine is None else self.replicas.get(machine, ReplicaProgress())

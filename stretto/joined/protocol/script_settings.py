@@ -17,6 +17,7 @@ def settings_for(
         machines=config.machines,
         shares=config.shares,
         begins_apart=config.may_train_alone and not briefing.has_begun,
+        keeps_training=config.keeps_training,
         has_given_shares=config.has_given_shares,
         fills_shares=config.fills_shares,
         keeps_shuffle=config.keeps_shuffle,

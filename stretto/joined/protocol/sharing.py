@@ -35,6 +35,7 @@ class Sharing(Struct, frozen=True, kw_only=True):
         had_other_data: whether a script has had another order, or another count of the steps.
         has_own_loop: whether the script's own code sees each machine's losses and batches, and may decide by them.
         has_whole_metrics: whether all that it has read since the run's first step was that of the whole step.
+        lasting_estimates: why a script reads estimates in each shared step, as a clause; empty if none does.
         skips_batches: whether such a loop gets only its machine's micro-batches, and so would miscount them.
         turns_since: the step in which the machines have first taken turns.
         pending_steps: how many steps before the latest round were still waiting for the update of their cycle.
@@ -62,6 +63,7 @@ class Sharing(Struct, frozen=True, kw_only=True):
     pending_steps: int = 0
     has_paired_batches: bool = False
     has_whole_metrics: bool = False
+    lasting_estimates: str = ""
 
     @property
     def has_turns(self) -> bool:

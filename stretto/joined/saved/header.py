@@ -174,6 +174,7 @@ def _to_saved(value: Any) -> Any:
         given["timings"] = ()
         given["obstacle"] = explain(value.obstacle) if value.obstacle else ""
         given["deviation"] = explain(value.deviation) if value.deviation else ""
+        given["is_fault"] = value.deviation is not None and value.deviation.is_fault
     return _translate(value, _SAVED_TYPES, _to_saved, **given)
 
 
@@ -183,7 +184,8 @@ def _from_saved(value: Any) -> Any:
         return MachineUse(trainer=value.trainer, is_undivided=value.is_undivided)
     if isinstance(value, saved.SavedAllReduce):
         given["obstacle"] = because(Cause.SAVED, value.obstacle) if value.obstacle else None
-        given["deviation"] = because(Cause.SAVED, value.deviation) if value.deviation else None
+        cause = Cause.SAVED_FAULT if value.is_fault else Cause.SAVED
+        given["deviation"] = because(cause, value.deviation) if value.deviation else None
         # A resumed run finds these anew.
         given |= {
             "bits": 0,
@@ -205,7 +207,7 @@ def _from_saved(value: Any) -> Any:
         given["is_new"] = False
     elif isinstance(value, saved.SavedSharing):
         given |= {"has_own_loop": False, "skips_batches": False, "calls_before_admission": 0, "whole_until": 0}
-        given["has_whole_metrics"] = False
+        given |= {"has_whole_metrics": False, "lasting_estimates": ""}
     elif isinstance(value, saved.SavedStateTensor):
         given |= {"checksum": 0, "is_averaged": False}
     elif isinstance(value, saved.SavedAssignment):

@@ -110,7 +110,7 @@ class HostAgents:
             has_result=bool(self._folder.read_note("result")),
             files=self._folder.read_note("copy"),
             is_delivered=bool(self._folder.read_note("delivered")),
-            lacks_shard=bool(self._folder.read_note("lacks-shard")),
+            is_flawed=bool(self._folder.read_note("flawed")),
         )
 
     @property

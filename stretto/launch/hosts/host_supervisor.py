@@ -389,11 +389,12 @@ class HostSupervisor:
         """A run of ``stretto join`` has finished only if a host in contact has its result."""
         run, statuses = situation.run, situation.statuses
         if (holder := situation.first_host) is not None:
-            lacks_shard = any(status.lacks_shard for status in statuses.values())
+            is_flawed = any(status.is_flawed for status in statuses.values())
+            flaw = f"its model has the flaw that its last lines name. The result is on {run.hosts[holder].name}"
             outcome = Outcome(
                 kind="finished",
-                exit_code=DataError.exit_code if lacks_shard else 0,
-                reason=f"a shard was left untrained. The result is on {run.hosts[holder].name}" if lacks_shard else "",
+                exit_code=DataError.exit_code if is_flawed else 0,
+                reason=flaw if is_flawed else "",
                 wall=time.time(),
                 first_host=holder,
                 files=statuses[holder].files,

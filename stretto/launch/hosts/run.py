@@ -426,7 +426,7 @@ class HostStatus(Struct, frozen=True, kw_only=True):
         has_result: whether its command has led the run, and has saved the final model.
         files: if it can supply that model, a digest of the names, sizes and times in its folder of ``--output``.
         is_delivered: whether it knows that the first of the invited machines has got the result.
-        lacks_shard: whether it knows that a run of divided epochs has left a shard untrained.
+        is_flawed: whether it knows that the result of a joined run comes with an error, as for an untrained shard.
     """
 
     beat: tuple[int, int] = (0, 0)
@@ -444,7 +444,7 @@ class HostStatus(Struct, frozen=True, kw_only=True):
     has_result: bool = False
     files: str = ""
     is_delivered: bool = False
-    lacks_shard: bool = False
+    is_flawed: bool = False
 
 
 class Message(Struct, frozen=True, tag=True):

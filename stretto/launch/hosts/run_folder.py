@@ -77,7 +77,7 @@ _NOTES_OF_START: Final = (
     "result",
     "copy",
     "delivered",
-    "lacks-shard",
+    "flawed",
     "left",
     "warning",
     "untrained",
@@ -104,7 +104,7 @@ type Note = Literal[
     "warning",
     "untrained",
     "changed",
-    "lacks-shard",
+    "flawed",
 ]
 """``pid``: of the supervisor. On an invited machine, ``identity``: that of its host;
 ``exit``: the code with which it has left the run; ``relays``: its supervisor stays for the others;
@@ -113,7 +113,7 @@ final model; ``copy``, ``delivered``, ``new``: the ``files``, ``is_delivered`` a
 ``open``: the user has yet to get the result;
 ``bar``: the unfinished line of its command, if that is shown; ``origin``: the working folder of the launcher;
 ``warning``: a signal that is meant for the script; ``used``: see :attr:`RunFolder.used_files`;
-``lacks-shard``: see :class:`~stretto.launch.hosts.run.HostStatus`;
+``flawed``: see :class:`~stretto.launch.hosts.run.HostStatus`;
 ``untrained``: a command has failed before the first steps of the run;
 ``changed``: the script has not begun as at first, and this JSON lists what it has read that differs too.
 """

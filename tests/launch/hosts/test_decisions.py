@@ -253,7 +253,7 @@ def test_a_run_finishes_well_only_if_the_script_with_rank_0_has_ended(
     [
         ({"has_result": True}, (0, 2)),
         ({"files": "a copy"}, (0, 2)),
-        ({"has_result": True, "lacks_shard": True}, (5, 2)),
+        ({"has_result": True, "is_flawed": True}, (5, 2)),
         ({}, (5, None)),
     ],
     ids=str,

@@ -130,7 +130,7 @@ class StepLogs:
             self.inexact |= set(map(_name_of, self._results))
             return
         if failed := self._states.merge([changes for _, changes in chosen]):
-            note_estimates(f"the machines cannot add up the state of {min(failed)}")
+            note_estimates(f"the machines cannot add up the state of {min(failed)}", is_lasting=True)
             self._distrust(failed.values())
         by_call = defaultdict[tuple[int, str, int], list[tuple[_Part, _Logged]]](list)
         for part in parts:
@@ -160,7 +160,8 @@ class StepLogs:
         if result.is_tensor and len(calls) > 1 and not is_loss:
             self.inexact.add(name := _name_of(key))
             if not (result.meta.is_mean_reduction or _are_counts(calls, result.meta)):
-                self._controller.training.note_estimates(f"{name!r} may be a sum, a mean or an extreme of its batch")
+                clause = f"{name!r} may be a sum, a mean or an extreme of its batch"
+                self._controller.training.note_estimates(clause, is_lasting=True)
         value, batch_size = _combine(calls, result.meta, is_loss=is_loss)
         if result.is_tensor:
             self._results.update_metrics(key, result.value.new_tensor(value), batch_size)

@@ -130,7 +130,7 @@ class RoundDecider:
         """The first whole batches are as good as one machine. But a resumed run keeps slices that it cannot time."""
         use = state.use
         own = state.all_reduce
-        has_changed = own.deviation is not None and own.deviation.cause is Cause.SAVED
+        has_changed = own.deviation is not None and own.deviation.cause in (Cause.SAVED, Cause.SAVED_FAULT)
         has_changed &= not (use.times.passes or state.sharing.turns_since)
         if use.trainer is not None or (use.needs_timing and not (use.decision.seconds or has_changed)):
             return Candidate()

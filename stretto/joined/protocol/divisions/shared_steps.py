@@ -207,6 +207,7 @@ class SharedSteps:
         if admitted:
             calls = max((one.report.optimizer_calls for one in participants if one.machine in active), default=0)
             sharing = replace(sharing, returned=sharing.returned | admitted, calls_before_admission=calls)
+        sharing = _note_estimates(sharing, participants, has_admitted=bool(admitted))
         sharing = replace(sharing, whole_until=max(sharing.whole_until, assigner.find_whole_until()))
         if plan.needs_full_sync:
             sharing = replace(sharing, last_full_sync=global_step)
@@ -470,6 +471,18 @@ def _choose_leader(
     if state.leader in assigned | done:
         return state.leader
     return min(assigned, key=lambda m: (m not in active, seniority(m, state, config)), default=None)
+
+
+def _note_estimates(sharing: Sharing, participants: Sequence[Participant], *, has_admitted: bool) -> Sharing:
+    """Call it after a round's choice of the division, so that the run can still discard its shared steps for them."""
+    found = [one.report.data for one in participants]
+    clauses = [sharing.lasting_estimates, *(data.lasting_estimates for data in found)]
+    lacks_sums = has_admitted and any(data.has_late_sums for data in found)
+    return replace(
+        sharing,
+        lasting_estimates=next(filter(None, clauses), ""),
+        has_whole_metrics=sharing.has_whole_metrics and not lacks_sums,
+    )
 
 
 def _has_whole_metrics(participant: Participant) -> bool:

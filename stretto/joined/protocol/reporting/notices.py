@@ -191,7 +191,7 @@ class Notices:
         """Say how the sync mode has changed. Before the first round, the division may still change too."""
         if state.round and state.all_reduce.until is None:
             if state.sharing.turns_since:  # The model is known to differ, and the last lines count missed samples.
-                self._said |= {Cause.INCOMPLETE_STEP, Cause.SLICED_BATCH_NORM, Cause.SAVED}
+                self._said |= {Cause.INCOMPLETE_STEP, Cause.SLICED_BATCH_NORM, Cause.SAVED, Cause.SAVED_FAULT}
             self._name_deviation(state.all_reduce.deviation, config)
             if state.round == 1:
                 self._first_deviation = state.all_reduce.deviation or self._first_deviation

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from stretto.errors import DataError
-from stretto.hooks.shared.reasons import Cause
+from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined.protocol.agreement import has_too_many_machines
 from stretto.joined.protocol.attendance import reach
 from stretto.joined.protocol.divisions import EpochTally, StepTally, division_of
@@ -94,6 +94,26 @@ def describe_untrained_shards(
         f"the run has ended without the {whose}, and {fraction:.0%} of the data stayed untrained. The model is kept, "
         f"but the exit code is {DataError.exit_code}. Remove the cause, and train again. With --divide steps, the "
         "other machines take over the work of one that fails"
+    )
+
+
+def describe_fault(state: RunState, ended: RunState, config: RunConfig) -> str:
+    """Return the error of a run without options whose model is not the script's own; empty for any other run.
+
+    ``ended`` is the state once the ends of the scripts are compared. If one has stopped earlier, as by its clock, the
+    further steps of the others lack its samples, which is no fault.
+    """
+    own = state.all_reduce
+    has_shared = bool(state.sharing.assignments) and not state.use.is_undivided
+    faults = [one for one in (own.deviation, own.obstacle) if one is not None and one.is_fault]
+    if ended.all_reduce.deviation == because(Cause.UNEQUAL_ENDS):
+        faults = [one for one in faults if one.cause is not Cause.INCOMPLETE_STEP]
+    if not (config.keeps_training and config.machines > 1 and has_shared and faults):
+        return ""
+    return (
+        f"the model {'may not be' if faults[0].is_doubt else 'is not'} the script's own: {explain(faults[0])}. It is "
+        f"kept, but the exit code is {DataError.exit_code}. Train again on one machine, or accept such a difference "
+        "with --divide steps"
     )
 
 

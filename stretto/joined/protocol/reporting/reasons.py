@@ -17,6 +17,7 @@ _SENTENCES: Final = {
     Cause.DIVIDED_CHECKPOINT: "the epochs of the checkpoint had fewer steps, as divided ones have",
     Cause.DIVIDED_LAST_RUN: "the scripts resume in a folder whose last run did so",
     Cause.UNEQUAL_STEPS: "machine {} has {}, and machine {} has {}",
+    Cause.ESTIMATED_METRICS: "with shared steps, some training metrics are estimates, because {}",
     Cause.SHARE_OPTION: "--share",
     Cause.FORMER_SPEEDS: "the speeds in the last run",
     Cause.FORMER_SHARES: "the last run in this folder",
@@ -77,6 +78,7 @@ _SENTENCES: Final = {
     Cause.PAIRED_BATCHES: "a few updates combined two batches, to measure the gradient noise for --fastest",
     Cause.WRONG_GRADIENTS: "it computes other gradients than another machine from the same samples; check its hardware",
     Cause.SAVED: "{}",
+    Cause.SAVED_FAULT: "{}",
 }
 
 
