@@ -74,6 +74,15 @@ def test_a_state_that_changes_with_each_micro_batch_makes_one_machine_begin_agai
     assert sorted(path.name for path in Path("lightning_logs").iterdir()) == ["version_0", "version_1"]
 
 
+@pytest.mark.parametrize("reads", [True, False])
+@pytest.mark.parametrize("loop", ["trainer_with_queue", "lightning_with_queue"])
+def test_outputs_of_earlier_micro_batches_end_the_sharing_only_if_the_loss_reads_them(train, loop, reads):
+    said, passes = train(loop, reads=reads)
+    assert ("a tensor that the loss reads changes with each micro-batch" in said) == reads
+    assert ("It matches the script running alone" in said) == reads
+    assert (passes == 60) == reads
+
+
 @pytest.mark.parametrize("data_bytes", [0, 2 << 20])
 def test_so_do_slices_that_fail_a_later_comparison(train, data_bytes):
     said, _ = train("late_hook", data_bytes=data_bytes)
@@ -83,10 +92,11 @@ def test_so_do_slices_that_fail_a_later_comparison(train, data_bytes):
 
 
 @pytest.mark.parametrize("loop", ["lightning_with_codebook", "late_hook"])
-def test_a_long_run_keeps_its_steps_but_shares_no_further_ones(join, monkeypatch, loop):
+def test_a_long_run_keeps_its_steps_but_shares_no_further_ones_and_ends_with_an_error(join, monkeypatch, loop):
     scripted_policy.share_if_possible(monkeypatch)
     monkeypatch.setattr("stretto.joined.protocol.retries._MOST_DISCARDED_SECONDS", -1)
     import_framework(loop.partition("_")[0])
     ended = join(loop, file=SCRIPTS, chooses=True)
-    assert ended.code == 0 and "trains alone, since" in ended.said and "--divide steps uses all" in ended.said
+    assert ended.code == 5 and "the exit code is 5" in ended.said and ended.saved(0)
+    assert "trains alone, since" in ended.said and "--divide steps uses all" in ended.said
     assert "begins the training again" not in ended.said and "It matches" not in ended.said

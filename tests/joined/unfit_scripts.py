@@ -8,10 +8,12 @@ from pathlib import Path
 
 import torch
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
 
 MACHINE = sys.argv[2]
 STEPS = 30
+QUEUE = []
 
 
 def pad(samples):
@@ -111,6 +113,56 @@ def lightning_with_codebook():
     fitter = lightning.Trainer(max_epochs=2, accelerator="cpu", accumulate_grad_batches=2, enable_progress_bar=False)
     fitter.fit(model, DataLoader(torch.randn(8 * STEPS, 5), 8))
     torch.save({"weights": model.state_dict(), "rows": 8}, f"{MACHINE}.pt")
+
+
+class Remembering(nn.Sequential):
+    """It keeps its latest outputs outside of its buffers. Only with ``reads`` does its loss depend on them."""
+
+    def __init__(self, reads):
+        super().__init__(nn.Linear(5, 4), nn.BatchNorm1d(4), nn.Linear(4, 1))
+        self.reads = reads
+        self.workspace = torch.zeros(8, 5)
+
+    def forward(self, x):
+        outputs = checkpoint(super().forward, self.workspace.copy_(x), use_reentrant=False)
+        earlier = torch.cat(QUEUE).mean() if QUEUE and self.reads else 0
+        QUEUE.append(outputs.detach())
+        return {"loss": (outputs - earlier - x[:, :1]).square().mean()}
+
+
+def trainer_with_queue(reads):
+    import transformers
+
+    torch.manual_seed(0)
+    model = Remembering(reads)
+    settings = {"report_to": [], "disable_tqdm": True, "use_cpu": True, "save_strategy": "no", "optim": "sgd"}
+    arguments = transformers.TrainingArguments(
+        f"out-{MACHINE}", max_steps=STEPS, learning_rate=0.05, gradient_accumulation_steps=2, **settings
+    )
+    transformers.Trainer(model, arguments, train_dataset=[{"x": x} for x in torch.randn(16 * STEPS, 5)]).train()
+    torch.save({"weights": dict(model.named_parameters()), "rows": len(QUEUE)}, f"{MACHINE}.pt")
+
+
+def lightning_with_queue(reads):
+    import lightning
+
+    class Model(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.model = Remembering(reads)
+
+        def training_step(self, x, _):
+            self.log("loss", loss := self.model(x)["loss"], on_epoch=True)
+            return loss
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.05)
+
+    torch.manual_seed(0)
+    model = Model()
+    fitter = lightning.Trainer(max_epochs=2, accelerator="cpu", accumulate_grad_batches=2, enable_progress_bar=False)
+    fitter.fit(model, DataLoader(torch.randn(8 * STEPS, 5), 8))
+    torch.save({"weights": dict(model.named_parameters()), "rows": len(QUEUE)}, f"{MACHINE}.pt")
 
 
 def late_hook(data_bytes=0):

@@ -21,6 +21,7 @@ from ..shared.checkpoints import is_checkpoint_name, is_whole, list_whole, read_
 from ..shared.errors import UsageError
 from ..shared.recipes import Recipe
 from ..step.values import StepPlan
+from .carried_state import CarriedState
 from .signatures import has
 
 _MACHINE_FAULTS: Final = (RuntimeError, OSError, MemoryError)
@@ -36,6 +37,7 @@ class AdapterContext:
         self.controller = data.controller
         self.options = options
         self.say_once = cache(say)
+        self.carried_state = CarriedState(data.controller, data.shortcuts)
         self._skipped_step = 0  # That of the latest evaluation whose result the framework lacks.
 
     def _say_of_this_script(self, text: str) -> None:

@@ -256,7 +256,8 @@ class _Fitting:
 
     def _compute(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Lightning unscales and clips after its closure, which runs inside the step of the optimizer."""
-        result = original(*args, **kwargs)
+        run = partial(original, *args, **kwargs)
+        result = self._context.carried_state.compute(self._trainer._results.batch, run, lambda result: result.loss)
         if self._is_automatic and self._controller.division.is_in_lockstep and self._queue is None:
             gradients = self._context.rank.gradients
             plan = self._controller.work.plan

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from typing import Any, Final
 
@@ -148,7 +149,8 @@ class SharedMicroBatches:
 
         def train() -> Any:
             points.MICRO_BATCH.fire(args[1] if args[1:] else kwargs.get("inputs"))
-            return original(*map(load, args), **{name: load(x) for name, x in kwargs.items()})
+            call = partial(original, *map(load, args), **{name: load(x) for name, x in kwargs.items()})
+            return self._context.carried_state.compute((call.args, call.keywords), call)
 
         if not self._slices:
             return train()
