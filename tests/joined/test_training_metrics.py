@@ -255,13 +255,33 @@ def segments():
         yield loss.item(), dice.tolist()
 
 
+def resizes():
+    """It also checks its labels, and draws noise that has nothing to do with its batch."""
+    model, optimizer, loader = set_up(16, outputs=CLASSES * 4096)
+    for x, y in loader:
+        logits = F.interpolate(model(x).view(len(x), CLASSES, 64, 64), scale_factor=0.5, mode="bilinear")
+        is_inside = torch.arange(32)[None] < 8 + 4 * y[:, None]
+        chosen = F.pad(logits, (1, 1)).log_softmax(1)[torch.arange(len(y)), y].mean(2)
+        update(optimizer, loss := -(chosen * is_inside).sum() / is_inside.sum())
+        labels = y[:, None].expand(-1, 1024).clone()
+        found = (F.one_hot(labels, CLASSES).mT * logits.detach().flatten(2)).mean()
+        yield loss.item(), found.item(), len(torch.randn(32, 3).tolist())
+
+
+def has_an_unusual_loss():
+    model, optimizer, loader = set_up(30, outputs=10_000)
+    for x, y in loader:
+        update(optimizer, loss := F.cross_entropy(model(x).roll(1, 1), y))
+        yield loss.item()
+
+
 class MeanByLength(nn.Module):
     def forward(self, x):
         return x.sum() / len(x)
 
 
 def reads_no_plain_sum(what):
-    model, optimizer, loader = set_up_texts(pads=what == "padding")
+    model, optimizer, loader = set_up_texts(pads=what.startswith("padding"))
     metrics = {
         "spread": lambda x, y: x.std(),
         "neighbors": lambda x, y: (x[1:] * x[:-1]).mean(),
@@ -269,7 +289,10 @@ def reads_no_plain_sum(what):
         "ranks": lambda x, y: x.softmax(0).square().sum(),
         "length": lambda x, y: x[y >= 0].sum() / len(x[y >= 0]),
         "length in a module": lambda x, y: MeanByLength()(x[y >= 0]),
+        "length in PyTorch": lambda x, y: F.kl_div(x[y >= 0], x[y >= 0].softmax(1), reduction="batchmean"),
         "padding": lambda x, y: (x.argmax(2) == y).float().mean(),
+        "padding with a graph": lambda x, y: logits.softmax(2).amax(2).mean(),
+        "padding by position": lambda x, y: (y >= 0).sum(0)[0],
     }
     for _ in range(2):
         for words, labels in loader:
@@ -436,7 +459,7 @@ def test_whole_labels_never_meet_rows_that_have_not_traveled(join, cause):
 
 
 @pytest.mark.parametrize("shares", [UNEVEN, "--share=2,2,1"])
-@pytest.mark.parametrize("loop", ["predicts_tokens", "reconstructs", "segments", "gets_its_masked_loss"])
+@pytest.mark.parametrize("loop", ["predicts_tokens", "reconstructs", "segments", "resizes", "gets_its_masked_loss"])
 def test_sums_and_means_of_large_outputs_are_those_of_the_script_alone(join, loop, shares):
     alone, ended = train(join, loop, shares)
     assert "slice each batch" in ended.said and "estimates" not in ended.said and "unless the loop" not in ended.said
@@ -445,7 +468,12 @@ def test_sums_and_means_of_large_outputs_are_those_of_the_script_alone(join, loo
 
 
 @pytest.mark.parametrize(
-    "what", ["spread", "neighbors", "centered", "ranks", "length", "length in a module", "padding"]
+    "what",
+    [
+        *("spread", "neighbors", "centered", "ranks"),
+        *("length", "length in a module", "length in PyTorch"),
+        *("padding", "padding with a graph", "padding by position"),
+    ],
 )
 def test_without_options_one_machine_trains_a_loop_whose_metric_would_be_an_estimate(join, monkeypatch, what):
     scripted_policy.share_if_possible(monkeypatch)
@@ -463,6 +491,13 @@ def test_without_options_a_metric_after_the_backward_pass_of_a_micro_batch_is_co
     assert forked.ForkedPopen([sys.executable, __file__, "accumulates", "alone", "reads='accuracy'"]).wait() == 0
     for machine in (0, 1):
         torch.testing.assert_close(ended.saved(machine), ended.saved("alone"), rtol=1e-4, atol=1e-5)
+
+
+@pytest.mark.parametrize("shares", ["--share=1,1", UNEVEN])
+def test_a_loss_that_cannot_be_followed_is_the_mean_of_the_machines_and_exact_with_even_slices(join, shares):
+    alone, ended = train(join, "has_an_unusual_loss", shares)
+    assert ("the loss is the mean of the machines' losses" in ended.said) == (shares == UNEVEN)
+    torch.testing.assert_close(ended.saved(0), alone, rtol=0.02 if shares == UNEVEN else 1e-4, atol=0)
 
 
 def test_the_loss_of_large_outputs_has_the_samples_of_a_lost_machine(join):

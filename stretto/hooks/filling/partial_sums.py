@@ -33,6 +33,7 @@ def add_up(key: str, parts: Sequence[Mapping[str, Tensor]]) -> Tensor:
 
     Raises:
         KeyError: a machine lacks its part.
+        RuntimeError: the parts have different shapes, as with different padding.
     """
     total = torch.stack([part[key].double() for part in parts]).sum(0)
     if f"{key} items" not in parts[0]:
@@ -55,7 +56,8 @@ def reduce_own(operands: Operands) -> list[PartialSum]:
     if is_plain:
         dims = operands.list_dimensions(place.rows.ndim)
         is_mean = operands.name == "mean"
-        return [_reduce(named["self"], place, dims, is_mean=is_mean)] if place.rows.dim in dims else []
+        x = named["self"].to(named.get("dtype") or named["self"].dtype)
+        return [_reduce(x, place, dims, is_mean=is_mean)] if place.rows.dim in dims else []
     if not (operands.is_loss_of_classes or operands.name.startswith(("mse", "smooth_l1", "huber", "binary_cross"))):
         return []
     losses = operands.operation(**{**named, "reduction": 0})
@@ -64,7 +66,7 @@ def reduce_own(operands: Operands) -> list[PartialSum]:
     if not operands.is_loss_of_classes:
         return [_reduce(losses, place, every, is_mean=is_mean)]
     counts = named["target"] != named["ignore_index"]
-    weights = counts if named["weight"] is None else named["weight"][named["target"] * counts] * counts
+    weights = counts if named["weight"] is None else named["weight"][named["target"].long() * counts] * counts
     total, weight = (_reduce(x, place, every, is_mean=False).total for x in (losses[0], weights))
     return [PartialSum(total, weight if is_mean else None), PartialSum(weight)]
 

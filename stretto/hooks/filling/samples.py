@@ -6,6 +6,7 @@ known to keep the samples apart ends that.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from functools import cache, lru_cache
 from typing import Any, Final, NamedTuple
@@ -22,6 +23,8 @@ _ALONG_DIMENSIONS: Final = frozenset(
     {"softmax", "log_softmax", "logsumexp", "cumsum", "sort", "topk", "gather", "scatter", "cat", "argmax", "argmin"}
     | {"max", "min", "amax", "amin", "sum", "mean", "any", "all", "var", "std", "prod", "linalg_vector_norm"}
 )
+_BY_FIRST_DIMENSION: Final = re.compile(r"upsample_\w+|\w*pool\dd\w*|\w+_pad\dd|constant_pad_nd|convolution|mm")
+"""These treat each row of their first argument on its own."""
 _NO_REDUCTION: Final = 0
 """ATen's number for ``reduction="none"``."""
 
@@ -110,7 +113,7 @@ class Operands(NamedTuple):
 
     @property
     def is_loss_of_classes(self) -> bool:
-        return self.name.startswith("nll_loss")
+        return self.name in ("nll_loss_forward", "nll_loss2d_forward")
 
     def is_constant(self, result: Tensor) -> bool:
         """Return whether this is the total weight of losses that are not reduced, which is always 0."""
@@ -141,6 +144,8 @@ def follow(operands: Operands, result: Tensor) -> Place | None:
         return _follow_indices(operands, result)
     if name == "gather" and id(operands.named["self"]) not in operands.places and result.ndim == 1:
         return operands.places[id(operands.named["index"])]
+    if _BY_FIRST_DIMENSION.fullmatch(name):
+        return _follow_first_dimension(operands)
     if (place := operands.find_common_place()) is None:
         return None
     if _is_elementwise(operands.operation) or operands.named.get("reduction") == _NO_REDUCTION:
@@ -157,10 +162,22 @@ def _is_elementwise(operation: Any) -> bool:
     return torch.Tag.pointwise in operation.tags or name in _ELEMENTWISE or name.endswith("_like")
 
 
+def _follow_first_dimension(operands: Operands) -> Place | None:
+    x = operands.tensors[0]
+    place = operands.places.get(id(x))
+    if place is None or place.rows.dim or len(operands.places) > 1:
+        return None
+    if operands.name == "constant_pad_nd":
+        return place if len(operands.named["pad"]) < 2 * x.ndim else None
+    return place if x.ndim > 2 or operands.name == "mm" else None
+
+
 def _follow_indices(operands: Operands, result: Tensor) -> Place | None:
-    """Follow ``x[mask]``, ``x[mask] = number`` and ``table[labels]``."""
+    """Follow ``x[mask]``, ``x[mask] = number``, ``table[labels]`` and ``x[torch.arange(len(x)), labels]``."""
     source = operands.named["self"]
     index, *others = operands.named.get("indices") or [operands.named["mask"]]
+    if operands.name == "index" and len(others) == 1:
+        return _follow_choice(operands, index, others[0])
     if others or (place := operands.places.get(id(index))) is None:
         return None
     of_source = operands.places.get(id(source))
@@ -174,3 +191,13 @@ def _follow_indices(operands: Operands, result: Tensor) -> Place | None:
         return None
     is_own = place.broadcast_own(index.device).expand_as(index)[index]
     return Place(Rows(result.ndim), Samples(0, is_own, is_selection=True))
+
+
+def _follow_choice(operands: Operands, rows: Tensor | None, columns: Tensor | None) -> Place | None:
+    source = operands.named["self"]
+    of_source, of_columns = (operands.places.get(id(x)) for x in (source, columns))
+    if rows is None or of_source is None or of_columns is None or id(rows) in operands.places:
+        return None
+    is_in_order = rows.dtype == torch.int64 and rows.equal(torch.arange(len(source), device=rows.device))
+    is_fitting = of_columns.rows.ndim == 1 and not of_source.rows.dim and of_source.fits(of_columns)
+    return of_source.moved(source.ndim - 1, 0) if is_in_order and is_fitting else None

@@ -142,6 +142,8 @@ class Tape:
         sums: those that have yet to arrive, by their keys.
         send_sum: gets this machine's part of each, with its key.
         sees_sizes: false while the loop could read the length of a selection unseen.
+        has_summed_selection: whether the loop's present call of PyTorch has.
+        is_before_backward: whether the batch has a backward pass left.
     """
 
     def __init__(self) -> None:
@@ -154,6 +156,8 @@ class Tape:
         self.sums: dict[str, AwaitedSum] = {}
         self.send_sum: Callable[[str, PartialSum], None] = lambda *_: None
         self.sees_sizes = True
+        self.has_summed_selection = False
+        self.is_before_backward = False
         self._lineages = Counter[int]()
 
     @property
@@ -171,6 +175,15 @@ class Tape:
         with without_functions():
             return any(self.find(x) for x in list_tensors(tree))
 
+    def follows_samples(self, tree: Any) -> bool:
+        """Return whether it has any tensor that follows from the batch, and not only from constants and noise."""
+        with without_functions():
+            return any(value.origin for x in list_tensors(tree) if (value := self.find(x)) is not None)
+
+    def forget_noise(self) -> None:
+        for storage in [storage for storage, one in self.values.items() if one.whole is None and not one.origin]:
+            del self.values[storage]
+
     def add(self, x: Tensor, *, has_rows: bool, origin: Origin = Origin.NONE) -> Value:
         value = self.values[x.untyped_storage()] = Value(self.batch, has_rows, origin)
         return value
@@ -178,7 +191,7 @@ class Tape:
     def add_unknown(self, tensors: Iterable[Tensor]) -> None:
         for x in tensors:
             if is_dense(x) and self.find(x) is None and not self.is_of_model(x):
-                self.add(x, has_rows=self.may_have_rows(x))
+                self.add(x, has_rows=self.may_have_rows(x), origin=Origin.OUTPUTS)
 
     def may_have_rows(self, x: Tensor) -> bool:
         return any(length and not length % self.size for length in x.shape)
@@ -190,8 +203,10 @@ class Tape:
 
     def adopt(self, x: Tensor) -> None:
         """The script's own tensor has the whole value."""
-        if (value := self.find(x)) is not None and value.whole is None:
+        if (value := self.find(x)) is not None:
             describe(x, value).store(x.clone())
+            value.has_rows = False
+            value.origin |= Origin.LOSS
 
     def is_selection(self, x: Tensor) -> bool:
         with without_functions():
@@ -231,6 +246,7 @@ class Tape:
         targets = list_written(operation, args, kwargs)
         written = [*map(self._prepare_write, targets)]
         is_repeatable = _is_repeatable(operation) and not self._has_unseen_rows(operation, args, inputs)
+        is_repeatable &= not self._may_divide_by_length(operation, args)
         arguments = None
         if is_repeatable:
             arguments = _map_arguments(lambda x: _Argument(x, self.find(x)), Tensor, args, kwargs)
@@ -242,7 +258,8 @@ class Tape:
         is_doubtful = not is_repeatable or any(value.is_doubtful for _, value in followed)
         sums = []
         if operands is not None and is_doubtful and not written:
-            sums = self._begin_sums(operands, results, lineage, is_score=Origin.OUTPUTS in origin and not has_gradient)
+            is_score = Origin.OUTPUTS in origin and not (has_gradient and self.is_before_backward)
+            sums = self._begin_sums(operands, results, lineage, is_score=is_score)
         views: list[View | None] = []
         changed = list(zip(targets, written, strict=True))
         for x in results:
@@ -262,18 +279,26 @@ class Tape:
             self._entries.append(_Entry(operation, arguments, written, views, sums))
         return result
 
+    def _may_divide_by_length(self, operation: Any, args: Any) -> bool:
+        """A function such as ``kl_div()`` divides the sum of a selection by the length that it has in the slice."""
+        if not (self.has_summed_selection and name_operation(operation) == "div"):
+            return False
+        return not isinstance(args[1], Tensor) or self.find(args[1]) is None
+
     def _find_operands(
         self, operation: Any, args: Any, kwargs: Any, inputs: list[Tensor], followed: list[tuple[Tensor, Value]]
     ) -> Operands | None:
         """Return None unless all tensors that follow from the batch have a row for each sample."""
         places = {}
         for x, value in followed:
+            if value.samples is None and not value.origin:  # A constant, such as the positions in a text.
+                continue
             place = None if value.samples is None else value.samples.locate(x)
             if place is None or (place.samples.is_selection and not self.sees_sizes):
                 return None
             places[id(x)] = place
         is_selecting = name_operation(operation) in ("index", "masked_select")
-        if operation.namespace != "aten" or (is_selecting and not self.sees_sizes):
+        if not places or operation.namespace != "aten" or (is_selecting and not self.sees_sizes):
             return None
         return Operands(operation, name_arguments(operation, args, kwargs), inputs, places)
 
@@ -282,16 +307,15 @@ class Tape:
     ) -> list[AwaitedSum]:
         """Send this machine's parts, if the operation adds up the samples.
 
-        A score or a plain mean may include padding, so the slices must have as much. A loss is known to include none.
+        A score or a mean may include padding, so the slices must have as much. The test of the loss has found none.
         """
         if any(x.nbytes > _MAX_SUM_BYTES for x in results) or not (parts := reduce_own(operands)):
             return []
         self._lineages[lineage] += 1
         key = f"sum {lineage} {self._lineages[lineage]}"
-        x = operands.named["self"]
-        place = operands.places.get(id(x))
-        may_count_padding = is_score or (operands.name == "mean" and not x.requires_grad)
-        if place is not None and may_count_padding and not operands.is_loss_of_classes:
+        x, place = next((x, operands.places[id(x)]) for x in operands.tensors if id(x) in operands.places)
+        self.has_summed_selection |= place.samples.is_selection
+        if (is_score or parts[0].items is not None) and not operands.is_loss_of_classes:
             others = (length for dim, length in enumerate(x.shape) if dim != place.rows.dim)
             key += f" of {math.prod(others) * place.rows.outer * place.rows.inner}"
         sums = {f"{key} {number}": AwaitedSum() for number in range(len(parts))}
@@ -350,7 +374,7 @@ def _take_sums(entry: _Entry) -> None:
     for value in (*entry.written, *(view.value for view in entry.results if view is not None)):
         value.whole = None
     for view, one in zip(entry.results, entry.sums, strict=False):
-        if view is not None and one.whole is not None:
+        if view is not None and one.whole is not None and one.whole.numel() == view.shape.numel():
             view.store(one.whole.reshape(view.shape).to(view.dtype))
 
 

@@ -197,7 +197,7 @@ class WholeValues:
 
     def on_unfollowed_results(self, results: Any, arguments: Any = None) -> None:
         """Call it after a function that the tape cannot repeat. Without ``arguments``, it has taken the batch."""
-        if self.tape.values and (arguments is None or self.tape.follows_any(arguments)):
+        if self.tape.values and (arguments is None or self.tape.follows_samples(arguments)):
             with _OwnWork():
                 self.tape.add_unknown(list_tensors(results))
 
@@ -253,6 +253,7 @@ class WholeValues:
     def _give_up_if_unknown(self) -> None:
         """A number that cannot be computed does no harm until the loop reads or keeps it."""
         self._run_tape()
+        self.tape.forget_noise()
         if any(value.whole is None and not value.has_rows for value in self.tape.values.values()):
             self._give_up()
 
@@ -300,14 +301,19 @@ class WholeValues:
                 return
             self._own.clear()
             self._passes_left = max(0, self._passes_left - 1)
-            if loss is not None and self._is_taken_over:
-                self.tape.adopt(loss)  # It has come with the gradients of the whole batch.
-            if loss is None or (whole := self.tape.look_up(loss)) is None:
+            if loss is None or self.tape.find(loss) is None:
                 self._give_up()
-                return
-            loss.data.copy_(whole)
-            if not self._passes_left:
-                self._give_up_if_unknown()
+            elif (whole := self.tape.look_up(loss)) is not None:
+                loss.data.copy_(whole)
+            else:
+                self._adopt_mean(loss, attachments)
+
+    def _adopt_mean(self, loss: Tensor, attachments: list[bytes]) -> None:
+        """The loss has the mean of the machines' losses. That is exact if each has repeated all its samples equally."""
+        self.tape.adopt(loss)
+        size = self.tape.size
+        if not (parts := unpack(attachments, size)) or any(size % (part.stop - part.start) for part in parts):
+            self._on_estimates("the loss is the mean of the machines' losses", is_lasting=False)
 
     def _receive(self, attachments: list[bytes]) -> bool:
         """Return whether all rows were there. Otherwise the loop has estimates for this batch."""
@@ -330,7 +336,7 @@ class WholeValues:
     def _take_sums(self, parts: list[Part]) -> None:
         for key, awaited in self.tape.sums.items():
             awaited.has_arrived = True
-            with suppress(KeyError):
+            with suppress(KeyError, RuntimeError):
                 awaited.whole = add_up(key, [part.tensors for part in parts]) if parts else None
         self.tape.sums = {}
 
@@ -404,7 +410,7 @@ class WholeValues:
         if not self.tape.values:
             return x
         with _OwnWork():
-            if (value := self.tape.find(x)) is None:
+            if (value := self.tape.find(x)) is None or (value.is_doubtful and not value.origin):  # (that is noise)
                 return x
             whole = self._read_rows(x) if value.has_rows else self._read_number(x, value)
             self._read_loss = whole if is_loss(x) else None
@@ -429,7 +435,7 @@ class WholeValues:
         is_count = not (is_score or Origin.LOSS in value.origin)
         if is_count and self._passes_left:
             if not self._is_in_call:  # (there, PyTorch checks its arguments)
-                self._on_estimates("the loop reads a count before backward()", is_lasting=True)
+                self._on_estimates("the loop reads a count before backward()", is_lasting=x.dtype != torch.bool)
             return None
         if self._awaited and not self._receive(self._exchange(self.pack())):
             return None
@@ -437,6 +443,8 @@ class WholeValues:
         if not self.tape.values:  # The sums have not arrived.
             return None
         whole = self.tape.look_up(x)
+        if whole is None and is_count and self._is_in_call:
+            return None
         if whole is None or (is_count and x.dtype == torch.bool and not whole.equal(x)):
             self._give_up()
             return None
@@ -453,10 +461,13 @@ class WholeValues:
         if not self.tape.values or self._is_in_call or is_transforming():
             return function(*args, **kwargs)
         if name in _UNFOLLOWED:
-            if name in _OF_SIZES and self.tape.is_selection(args[0]):
+            asks_for_width = name == "size" and len(args) > 1 and args[1] not in (0, -args[0].ndim)
+            if name in _OF_SIZES and not asks_for_width and self.tape.is_selection(args[0]):
                 self._give_up()  # (that number is no tensor)
             return function(*args, **kwargs)
         if self.tape.follows_any((args, kwargs)):
+            self.tape.has_summed_selection = False
+            self.tape.is_before_backward = self._passes_left > 0
             with assigned(self, "_is_in_call", True), self._operations:
                 return function(*args, **kwargs)
         result = function(*args, **kwargs)

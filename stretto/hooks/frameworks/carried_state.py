@@ -104,6 +104,8 @@ class _DataFlow(TorchDispatchMode):
 
     def _follow(self, operation: Any, args: Any, kwargs: Any, result: Any) -> None:
         name = name_operation(operation)
+        if name.startswith("new_") or name.endswith("_like"):  # These take only the shape or the device.
+            return
         inputs = list_tensors((args, kwargs))
         written = [] if "batch_norm" in name else list_written(operation, args, kwargs)  # (it reads no statistics)
         if written and (name in _OVERWRITING or "out" in kwargs) and _fills_storage(written[0]):

@@ -136,11 +136,12 @@ class Reason(Message):
     def replaces(self, earlier: Reason | None) -> bool:
         """Return whether a run tells this deviation. It tells the first one, unless that was only a doubt.
 
-        A harmless one, such as batch norm, must not hide a fault.
+        A harmless one, such as batch norm, must not hide a fault, and no fault a reason to stop sharing.
         """
-        if earlier is None or self.is_fault != earlier.is_fault:
-            return earlier is None or self.is_fault
-        return earlier.is_doubt and not self.is_doubt
+        if earlier is None:
+            return True
+        weight, earlier_weight = ((one.needs_one_machine, one.is_fault, not one.is_doubt) for one in (self, earlier))
+        return weight > earlier_weight
 
 
 def because(cause: Cause, *details: str | int | float) -> Reason:

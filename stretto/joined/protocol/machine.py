@@ -697,7 +697,7 @@ class Machine:
             return [Detail(account), *remarks[:-1], f"{remarks[-1]}{advice}"], ""
         included = events.update(state, data=(final.state_of_script or state).data)
         error = describe_untrained_shards(tally, statuses, final, state, config)
-        if error := error or describe_fault(self.state, state, config):
+        if error := error or describe_fault(statuses, self.state, config):
             self._disk.note_flawed_result()
         harm = error or warn_of_harm(tally, state, config)
         speedup = self._progress.finish(statuses, included, config, texts, harm)

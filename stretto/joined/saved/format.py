@@ -150,7 +150,7 @@ class SavedAllReduce(Struct, frozen=True):
     local_steps: int = 0
     returns: int = 0
     all_reduces: int = field(default=1, name="turns")
-    is_fault: bool = False
+    fault: str = ""
 
 
 # The whole run

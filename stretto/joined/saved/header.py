@@ -174,7 +174,7 @@ def _to_saved(value: Any) -> Any:
         given["timings"] = ()
         given["obstacle"] = explain(value.obstacle) if value.obstacle else ""
         given["deviation"] = explain(value.deviation) if value.deviation else ""
-        given["is_fault"] = value.deviation is not None and value.deviation.is_fault
+        given["fault"] = explain(value.fault) if value.fault else ""
     return _translate(value, _SAVED_TYPES, _to_saved, **given)
 
 
@@ -184,8 +184,9 @@ def _from_saved(value: Any) -> Any:
         return MachineUse(trainer=value.trainer, is_undivided=value.is_undivided)
     if isinstance(value, saved.SavedAllReduce):
         given["obstacle"] = because(Cause.SAVED, value.obstacle) if value.obstacle else None
-        cause = Cause.SAVED_FAULT if value.is_fault else Cause.SAVED
-        given["deviation"] = because(cause, value.deviation) if value.deviation else None
+        given["deviation"] = because(Cause.SAVED, value.deviation) if value.deviation else None
+        if value.fault:
+            given["deviation"] = because(Cause.SAVED_FAULT, value.fault)
         # A resumed run finds these anew.
         given |= {
             "bits": 0,

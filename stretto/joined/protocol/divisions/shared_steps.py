@@ -23,7 +23,14 @@ from stretto.hooks.shared.assignments import Assignment, assignment_at
 from stretto.hooks.shared.recipes import BATCHES, SLICES, TURNS, Recipe
 from stretto.hooks.shared.shortcuts import TURN_TAKING
 from stretto.joined.protocol import data_checks, events, rates
-from stretto.joined.protocol.attendance import can_catch_up, find_done, find_final, find_first_step, is_active
+from stretto.joined.protocol.attendance import (
+    can_catch_up,
+    find_awaited,
+    find_done,
+    find_final,
+    find_first_step,
+    is_active,
+)
 from stretto.joined.protocol.divisions import broken_cycles, descriptions, step_tally, step_times
 from stretto.joined.protocol.divisions.assigning import Assigner
 from stretto.joined.protocol.divisions.balancing import find_workloads
@@ -99,7 +106,7 @@ class SharedSteps:
         if not active:
             candidates = placed or list(participants)
             is_exact = state.round and self.sync_mode(state).is_synchronous
-            return _leave_out_ahead(state, candidates) if is_exact else candidates
+            return _leave_out_ahead(state, statuses, candidates) if is_exact else candidates
         front = max((one.global_step for one in participants if one.machine in active), default=None)
         if front is not None:
             return [one for one in placed if one.global_step <= front]
@@ -362,7 +369,9 @@ class SharedSteps:
         return assignment_at(assignments, state.global_step + 1).fraction_of(machine)
 
 
-def _leave_out_ahead(state: RunState, participants: Sequence[Participant]) -> list[Participant]:
+def _leave_out_ahead(
+    state: RunState, statuses: Sequence[Status], participants: Sequence[Participant]
+) -> list[Participant]:
     """Return the new scripts that can continue the run's weights. One that has loaded a later checkpoint must wait.
 
     It would skip the steps in between.
@@ -373,7 +382,7 @@ def _leave_out_ahead(state: RunState, participants: Sequence[Participant]) -> li
     ahead = [one for one in participants if one.report.has_loaded_state and one.global_step > state.global_step]
     others = [one for one in participants if one not in ahead]
     usable = others or [one for one in ahead if not one.report.has_replayed_checkpoint]
-    if ahead and not usable:
+    if ahead and not (usable or find_awaited(statuses, state)):
         raise DataError(
             "all scripts that had the latest weights were lost, and the run's last copy ends after step "
             f"{state.global_step:,}. The script of machine {ahead[0].machine} loads a later checkpoint, which was "

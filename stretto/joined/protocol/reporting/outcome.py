@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from stretto.errors import DataError
-from stretto.hooks.shared.reasons import Cause, because
+from stretto.hooks.shared.reasons import Cause
 from stretto.joined.protocol.agreement import has_too_many_machines
 from stretto.joined.protocol.attendance import reach
 from stretto.joined.protocol.divisions import EpochTally, StepTally, division_of
@@ -97,23 +97,21 @@ def describe_untrained_shards(
     )
 
 
-def describe_fault(state: RunState, ended: RunState, config: RunConfig) -> str:
+def describe_fault(statuses: Sequence[Status], state: RunState, config: RunConfig) -> str:
     """Return the error of a run without options whose model is not the script's own; empty for any other run.
 
-    ``ended`` is the state once the ends of the scripts are compared. If one has stopped earlier, as by its clock, the
-    further steps of the others lack its samples, which is no fault.
+    If one script has stopped earlier, as by its clock, the further steps of the others lack its samples. That is none.
     """
-    own = state.all_reduce
     has_shared = bool(state.sharing.assignments) and not state.use.is_undivided
-    faults = [one for one in (own.deviation, own.obstacle) if one is not None and one.is_fault]
-    if ended.all_reduce.deviation == because(Cause.UNEQUAL_ENDS):
-        faults = [one for one in faults if one.cause is not Cause.INCOMPLETE_STEP]
-    if not (config.keeps_training and config.machines > 1 and has_shared and faults):
+    if not (config.keeps_training and has_shared and (fault := state.all_reduce.fault)):
+        return ""
+    ends = [status.global_step for status in statuses if status.state == "finished"]
+    if fault.cause is Cause.INCOMPLETE_STEP and int(fault.details[0]) > min(ends):
         return ""
     return (
-        f"the model {'may not be' if faults[0].is_doubt else 'is not'} the script's own: {explain(faults[0])}. It is "
-        f"kept, but the exit code is {DataError.exit_code}. Train again on one machine, or accept such a difference "
-        "with --divide steps"
+        f"the model {'may not be' if fault.is_doubt else 'is not'} the script's own: {explain(fault)}. It is kept, but "
+        f"the exit code is {DataError.exit_code}. Train again on one machine, or accept such a difference with "
+        "--divide steps"
     )
 
 
