@@ -76,14 +76,14 @@ def ends_inside_epoch(saves=True):
 
 
 def decides_by(what, has_batch_norm=False, width=1):
-    """Outputs of a large ``width`` do not travel, so that each machine reads the losses of its own slice."""
+    """Outputs of a large ``width`` do not travel, and ``roll()`` is not followed. So each machine has its own losses."""
     model, optimizer, loader = set_up(*[nn.BatchNorm1d(8)] * has_batch_norm, width=width)
     seen = 0
     for step, x in enumerate(loader):
         seen += len(x)
         progress = seen / (40 * BATCH) if what == "samples" else step / 40
         optimizer.param_groups[0]["lr"] = 0.05 * (1 - progress)
-        outputs = model(x)
+        outputs = model(x).roll(1, 1)
         error, size = (outputs - x[:, :1]).square().mean(), outputs.abs().mean()
         optimizer.zero_grad()
         (error + size * (error.item() / size.item() if what == "losses" else 0.1 + progress)).backward()

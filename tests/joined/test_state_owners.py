@@ -131,4 +131,6 @@ def test_each_state_of_a_replica_can_be_reached_and_can_become_active():
 
 
 def test_each_cause_has_a_sentence():
-    assert len({explain(because(cause, 1, 2, 3, 4)) for cause in Cause}) == len(Cause)
+    causes = set(Cause) - {Cause.SAVED_FAULT}  # Like SAVED, it repeats what a saved run has.
+    assert len({explain(because(cause, 1, 2, 3, 4)) for cause in causes}) == len(causes)
+    assert explain(because(Cause.SAVED_FAULT, "its text")) == "its text"

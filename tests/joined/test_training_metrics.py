@@ -268,6 +268,16 @@ def resizes():
         yield loss.item(), found.item(), len(torch.randn(32, 3).tolist())
 
 
+def penalizes_gradients():
+    model, optimizer, loader = set_up()
+    for x, y in loader:
+        scores = model(x.requires_grad_())
+        (gradient,) = torch.autograd.grad(scores[:, 0], x, torch.ones(len(x)), create_graph=True)
+        penalty = (gradient.norm(dim=1) - 1).square().mean()
+        update(optimizer, loss := F.cross_entropy(scores, y) + penalty)
+        yield loss.item(), penalty.item()
+
+
 def has_an_unusual_loss():
     model, optimizer, loader = set_up(30, outputs=10_000)
     for x, y in loader:
@@ -459,7 +469,9 @@ def test_whole_labels_never_meet_rows_that_have_not_traveled(join, cause):
 
 
 @pytest.mark.parametrize("shares", [UNEVEN, "--share=2,2,1"])
-@pytest.mark.parametrize("loop", ["predicts_tokens", "reconstructs", "segments", "resizes", "gets_its_masked_loss"])
+@pytest.mark.parametrize(
+    "loop", ["predicts_tokens", "reconstructs", "segments", "resizes", "penalizes_gradients", "gets_its_masked_loss"]
+)
 def test_sums_and_means_of_large_outputs_are_those_of_the_script_alone(join, loop, shares):
     alone, ended = train(join, loop, shares)
     assert "slice each batch" in ended.said and "estimates" not in ended.said and "unless the loop" not in ended.said

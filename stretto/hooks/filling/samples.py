@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from ..shared.torch_internals import name_operation
-from .rows import Fill, Rows
+from .rows import ANY, Fill, Rows
 
 _ELEMENTWISE: Final = frozenset(("to_copy", "copy", "fill", "zero", "masked_fill", "log_sigmoid_forward"))
 """PyTorch does not tag these as pointwise, or not in place."""
@@ -47,15 +47,21 @@ class Samples(NamedTuple):
         count = len(self.is_own)
         if not (x.numel() and count):
             return Place(Rows(x.ndim), self) if x.ndim and len(x) == count == 0 else None
-        step = self.stride // x.itemsize
-        period = step * count
-        dims = list(zip(x.shape, x.stride(), strict=True))
-        extents = [(length - 1) * stride if stride % period else 0 for length, stride in dims]
-        for dim, (length, stride) in enumerate(dims):
-            has_all_rows = stride and not step % stride and not length * stride % period
-            if has_all_rows and x.storage_offset() % period + sum(extents) - extents[dim] < stride:
-                return Place(Rows(x.ndim, dim, length * stride // period, step // stride), self)
-        return None
+        rows = _find_rows(x.shape, x.stride(), x.storage_offset(), self.stride // x.itemsize, count)
+        return None if rows is None else Place(rows, self)
+
+
+@lru_cache(256)
+def _find_rows(shape: tuple[int, ...], strides: tuple[int, ...], offset: int, step: int, count: int) -> Rows | None:
+    """The storage repeats ``count`` rows of ``step`` elements. No other dimension may lead from one row to another."""
+    period = step * count
+    dims = list(zip(shape, strides, strict=True))
+    extents = [(length - 1) * stride if stride % period else 0 for length, stride in dims]
+    for dim, (length, stride) in enumerate(dims):
+        has_all_rows = stride and not step % stride and not length * stride % period
+        if has_all_rows and offset % period + sum(extents) - extents[dim] < stride:
+            return Rows(len(shape), dim, length * stride // period, step // stride)
+    return None
 
 
 class Place(NamedTuple):
@@ -77,7 +83,8 @@ class Place(NamedTuple):
         rows = self.rows
         if x.ndim != rows.ndim or x.shape[rows.dim] != rows.outer * len(self.samples.is_own) * rows.inner:
             return None
-        samples = self.samples._replace(stride=x.stride(rows.dim) * rows.inner * x.itemsize)
+        stride = x.stride(rows.dim) * rows.inner * x.itemsize
+        samples = Samples(stride, self.samples.is_own, self.samples.is_selection)
         return samples if samples.locate(x) is not None else None
 
     def broadcast_own(self, device: torch.device) -> Tensor:
@@ -89,7 +96,9 @@ class Place(NamedTuple):
 
 def mark_filled(x: Tensor, rows: Rows, fill: Fill) -> Samples | None:
     """Return the samples of a tensor whose ``rows`` repeat those of a slice."""
-    outer, _, inner = x.unflatten(rows.dim, (rows.outer, fill.size, rows.inner)).shape[rows.dim : rows.dim + 3]
+    items = x.shape[rows.dim] // fill.size
+    outer = items // rows.inner if rows.outer == ANY else rows.outer
+    inner = items // outer
     return Place(Rows(x.ndim, rows.dim, outer, inner), Samples(0, _find_own(fill))).mark(x)
 
 

@@ -193,6 +193,14 @@ class Tape:
             if is_dense(x) and self.find(x) is None and not self.is_of_model(x):
                 self.add(x, has_rows=self.may_have_rows(x), origin=Origin.OUTPUTS)
 
+    def add_like(self, x: Tensor, other: Tensor) -> None:
+        """Follow a tensor that the tape cannot compute, and that has the samples where the ``other`` one has them."""
+        known = self.find(other)
+        if known is not None and known.samples is not None and is_dense(x) and self.find(x) is None:
+            value = self.add(x, has_rows=True, origin=Origin.OUTPUTS)
+            value.is_doubtful = True
+            value.samples = (place := known.samples.locate(other)) and place.mark(x)
+
     def may_have_rows(self, x: Tensor) -> bool:
         return any(length and not length % self.size for length in x.shape)
 

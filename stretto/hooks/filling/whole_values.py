@@ -464,7 +464,10 @@ class WholeValues:
             asks_for_width = name == "size" and len(args) > 1 and args[1] not in (0, -args[0].ndim)
             if name in _OF_SIZES and not asks_for_width and self.tape.is_selection(args[0]):
                 self._give_up()  # (that number is no tensor)
-            return function(*args, **kwargs)
+            result = function(*args, **kwargs)
+            if name == "grad" and isinstance(result, tuple):
+                self._add_gradients(list_tensors(args[1]), result)
+            return result
         if self.tape.follows_any((args, kwargs)):
             self.tape.has_summed_selection = False
             self.tape.is_before_backward = self._passes_left > 0
@@ -479,6 +482,13 @@ class WholeValues:
         """Call a module without parameters, such as a loss. What the script's own ones read of sizes is not seen."""
         with assigned(self.tape, "sees_sizes", type(module).__module__.startswith("torch.nn.")):
             return self.call(call, "module", args, kwargs)
+
+    def _add_gradients(self, inputs: list[Tensor], gradients: tuple[Tensor | None, ...]) -> None:
+        """Follow the results of ``autograd.grad()``, as for a gradient penalty. Each has the samples of its input."""
+        with _OwnWork():
+            for x, gradient in zip(inputs, gradients, strict=False):
+                if gradient is not None:
+                    self.tape.add_like(gradient, x)
 
     def _add_created(self, name: str, x: Tensor) -> None:
         """Follow a constant or noise that has the length of the batch. Each machine has other noise."""
