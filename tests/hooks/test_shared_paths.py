@@ -248,6 +248,12 @@ def test_a_folder_of_another_copy_exists_once_this_one_has_made_it_or_has_missed
     assert run(1, f"paths.on_falling_behind(); x = 'c'; assert all({looks})") == "."
 
 
+def test_a_folder_does_not_exist_for_another_copy_while_one_is_making_it(run):
+    make = "lambda name: [os.mkdir(name), print(flush=True), time.sleep(0.5)]"
+    assert run(0, f"import time; paths._change(paths._make_folder, {make}, 'new')") == "."
+    assert run(1, "assert not os.path.isdir('new') and not os.listdir()") == "."
+
+
 def test_a_copy_has_the_folders_above_one_that_it_makes(run):
     assert run(0, "Path('runs/exp/weights').mkdir(parents=True); os.mkdir('runs/exp2')") == "."
     assert run(1, "Path('runs/exp/weights').mkdir(parents=True); assert os.listdir('runs') == ['exp']") == "."

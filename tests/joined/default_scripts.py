@@ -76,7 +76,7 @@ def ends_inside_epoch(saves=True):
 
 
 def decides_by(what, has_batch_norm=False, width=1):
-    """Outputs of a large ``width`` do not travel, and ``roll()`` is not followed. So each machine has its own losses."""
+    """Outputs of a large ``width`` do not travel, and ``roll()`` is not followed. So the losses differ by machine."""
     model, optimizer, loader = set_up(*[nn.BatchNorm1d(8)] * has_batch_norm, width=width)
     seen = 0
     for step, x in enumerate(loader):

@@ -355,7 +355,10 @@ class SharedPaths:
                     self._begin_anew(note, must_show=True)
 
     def _make_folder(self, perform: Callable[[], None], path: Path, *_: object) -> None:
+        # Other copies take the lock only for paths with a note, so they must find these before they find the folder.
         note = self._notes.read(path)
+        self._notes.save(note)
+        self._notes.save(self._notes.read(path.parent))
         note.is_new |= self.is_training and not os.path.lexists(path)
         try:
             perform()
@@ -366,7 +369,6 @@ class SharedPaths:
         note.removers.pop(self._copy, None)
         note.is_from_leader |= self.is_training and self._notes.leads
         self._notes.save(note)
-        self._notes.save(self._notes.read(path.parent))  # (so that its listings are checked before the training too)
         for above in filter(self._is_of_other, map(self._notes.read, path.parents)):  # (pathlib tries the last first)
             above.writers.append(self._copy)
             self._notes.save(above)
