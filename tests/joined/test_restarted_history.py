@@ -71,7 +71,9 @@ def restart(**known):
     controller = StepController(settings)
     leader = Leader(settings, controller, None)
     leader.begin_training()
-    return AdapterContext(SimpleNamespace(leader=leader), SimpleNamespace(controller=controller), options, print)
+    return AdapterContext(
+        SimpleNamespace(leader=leader), SimpleNamespace(controller=controller, shortcuts=None), options, print
+    )
 
 
 @pytest.mark.parametrize(

@@ -203,6 +203,7 @@ class WholeValues:
 
     def end_batch(self, *, is_last: bool) -> None:
         """Call it when the loop has drawn another batch, or has left its loader."""
+        self._passes_left = 0
         if any(Origin.OUTPUTS in source.view.value.origin for source in self._awaited.values()):
             self._on_estimates("the loop has computed a batch without training on it", is_lasting=False)
         if self._awaited:
@@ -218,7 +219,6 @@ class WholeValues:
             self.drop()
             self._kept_rows.clear()
         self._own = None
-        self._passes_left = 0
         self.tape.begin_next_batch()
 
     def drop(self) -> None:
