@@ -484,7 +484,6 @@ def test_sums_and_means_of_large_outputs_are_those_of_the_script_alone(join, loo
     [
         *("spread", "neighbors", "centered", "ranks"),
         *("length", "length in a module", "length in PyTorch"),
-        *("padding", "padding with a graph", "padding by position"),
     ],
 )
 def test_without_options_one_machine_trains_a_loop_whose_metric_would_be_an_estimate(join, monkeypatch, what):
@@ -494,6 +493,13 @@ def test_without_options_one_machine_trains_a_loop_whose_metric_would_be_an_esti
     assert ended.code == 0 and "It matches the script running alone" in ended.said
     assert forked.ForkedPopen([sys.executable, __file__, "reads_no_plain_sum", "alone", f"what={what!r}"]).wait() == 0
     torch.testing.assert_close(ended.saved(0), ended.saved("alone"))
+
+
+@pytest.mark.parametrize("what", ["padding", "padding with a graph", "padding by position"])
+def test_a_metric_that_may_count_unequal_padding_is_called_an_estimate(join, what):
+    """Without options, the comparison of the slices may end their sharing first."""
+    _, ended = train(join, "reads_no_plain_sum", "--share=1,1", what=what)
+    assert "Some training metrics are estimates" in ended.said and "because they need" in ended.said
 
 
 def test_without_options_a_metric_after_the_backward_pass_of_a_micro_batch_is_computed(join, monkeypatch):
