@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from functools import cache, partial
+from itertools import filterfalse
 from pathlib import Path
 from typing import Any
 
@@ -133,7 +134,8 @@ class FileGuard:
     def _protect(self, name: object, *, keeps_content: bool) -> None:
         if not self._is_installed or not isinstance(name, (str, bytes, os.PathLike)):
             return
-        path = Path(os.path.realpath(os.fsdecode(name)))
+        if self._is_cache(path := Path(os.path.realpath(os.fsdecode(name)))):  # (so are Stretto's own notes)
+            return
         with self._changing(path):
             if not os.path.lexists(path) and self._is_result(path):
                 self.on_creation(path)
@@ -142,7 +144,7 @@ class FileGuard:
                 detach(path, keeps_content=keeps_content)
 
     def _before_removal(self, top: Path) -> None:
-        for path in walk_files(top):
+        for path in filterfalse(self._is_cache, walk_files(top)):
             with self._changing(path):
                 if self._is_protected(path):
                     self.keep(path)
