@@ -166,6 +166,7 @@ def test_with_shared_steps_a_restart_fails_until_the_database_is_moved_away(jobs
         path.unlink()
     code, said = say_last(training)
     assert code == 0 and "continues" in said and has_rows_of_script_alone(training, "losses-0.db", "steps")
+    assert "It matches" in said
 
 
 def test_a_dataset_and_the_database_of_mlflow_are_left_alone(jobs, tmp_path):

@@ -180,6 +180,12 @@ def test_a_checkpoint_that_a_replay_has_written_is_not_taken_for_the_progress_of
     shutil.copytree(tmp_path / "earlier", tmp_path / "state", dirs_exist_ok=True)
     ended = run()
     assert ended.code == 5 and "was written during a replay" in ended.said
+    shutil.move(tmp_path / "state", tmp_path / "saved")
+    for machine in 0, 1:
+        RunFolder("run", machine).create()
+    ended = run()
+    assert ended.code == 5 and "loads a checkpoint that was written during a replay" in ended.said
+    shutil.copytree(tmp_path / "saved", tmp_path / "state", dirs_exist_ok=True)
     for machine in 0, 1:
         Path(f"checkpoint-{machine}.pt").unlink()
     assert run().code == 0 and Path("sum-0").read_text() == "64.0"

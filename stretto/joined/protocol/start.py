@@ -9,7 +9,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from stretto.core.user_messages import Detail
-from stretto.errors import Disagreement, StrettoError, UsageError
+from stretto.errors import DataError, Disagreement, StrettoError, UsageError
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.first_steps import Mismatch
 from stretto.hooks.shared.reasons import Cause, Reason
@@ -83,6 +83,11 @@ class Start:
         Raises:
             StrettoError: the scripts cannot train together.
         """
+        if participants[0].report.has_replayed_checkpoint:
+            raise DataError(
+                f"the script of machine {participants[0].machine} loads a checkpoint that was written during a replay, "
+                "with the weights of another step. Delete that checkpoint, or replace it with another machine's"
+            )
         if not self._keeps_division(participants):
             return False
         config = self._weights.config

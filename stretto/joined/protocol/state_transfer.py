@@ -49,6 +49,8 @@ class StateTransfer:
         senders = [machine for machine in self._plan.weights or active if machine not in self._lack_past]
         if not set(receivers).difference(senders[:1]):
             return state
+        if not (senders or self._plan.weights):  # All have the state of the save, and the run is about to fail.
+            return state
         state = events.unite_optimizers(state)
         for sender in senders:
             label = self._labels[sender]
