@@ -218,6 +218,7 @@ def gets_its_masked_loss():
         loss, logits = model(words, labels)
         before = loss.item()
         update(optimizer, loss / 2)
+        yield (labels >= 0).sum().item()
         yield before, loss.item(), (logits[labels >= 0].argmax(1) == labels[labels >= 0]).sum().item()
 
 
@@ -302,6 +303,7 @@ def reads_no_plain_sum(what):
         "length in PyTorch": lambda x, y: F.kl_div(x[y >= 0], x[y >= 0].softmax(1), reduction="batchmean"),
         "padding": lambda x, y: (x.argmax(2) == y).float().mean(),
         "padding with a graph": lambda x, y: logits.softmax(2).amax(2).mean(),
+        "padding of labels": lambda x, y: (y < 0).sum(),
         "padding by position": lambda x, y: (y >= 0).sum(0)[0],
     }
     for _ in range(2):
@@ -500,6 +502,11 @@ def test_a_metric_that_may_count_unequal_padding_is_called_an_estimate(join, wha
     """Without options, the comparison of the slices may end their sharing first."""
     _, ended = train(join, "reads_no_plain_sum", "--share=1,1", what=what)
     assert "Some training metrics are estimates" in ended.said and "because they need" in ended.said
+
+
+def test_so_is_a_count_of_labels_that_the_loss_does_not_vouch_for(join):
+    _, ended = train(join, "reads_no_plain_sum", "--share=1,1", what="padding of labels")
+    assert "a sum of labels may include padding" in ended.said and "unless the loop decides" in ended.said
 
 
 def test_without_options_a_metric_after_the_backward_pass_of_a_micro_batch_is_computed(join, monkeypatch):

@@ -19,13 +19,24 @@ _MEAN: Final = 1
 
 
 class PartialSum(NamedTuple):
-    """One machine's part of a ``total``. A mean also has its part of the ``items``."""
+    """One machine's part of a ``total``. A mean also has its part of the ``items``.
+
+    ``width`` is the number of elements of a sample, if the machines are to compare it.
+    """
 
     total: Tensor
     items: Tensor | None = None
+    width: int | None = None
 
     def name_tensors(self, key: str) -> dict[str, Tensor]:
-        return {key: self.total} if self.items is None else {key: self.total, f"{key} items": self.items}
+        width = None if self.width is None else torch.tensor(self.width, device="cpu")
+        tensors = {key: self.total, f"{key} items": self.items, f"{key} width": width}
+        return {name: x for name, x in tensors.items() if x is not None}
+
+
+def have_equal_widths(key: str, parts: Sequence[Mapping[str, Tensor]]) -> bool:
+    """Return whether the machines' slices have had the same padding."""
+    return len({int(part[f"{key} width"]) for part in parts}) == 1
 
 
 def add_up(key: str, parts: Sequence[Mapping[str, Tensor]]) -> Tensor:

@@ -72,8 +72,13 @@ class Value:
 
 @dataclass
 class AwaitedSum:
-    """A result that the machines' partial sums give. Its ``whole`` value stays None if one of them is missing."""
+    """A result that the machines' partial sums give. Its ``whole`` value stays None if one of them is missing.
 
+    Attributes:
+        of_labels: this machine's part, if it adds up labels or masks, which may have padding.
+    """
+
+    of_labels: Tensor | None = None
     has_arrived: bool = False
     whole: Tensor | None = None
 
@@ -267,7 +272,7 @@ class Tape:
         sums = []
         if operands is not None and is_doubtful and not written:
             is_score = Origin.OUTPUTS in origin and not (has_gradient and self.is_before_backward)
-            sums = self._begin_sums(operands, results, lineage, is_score=is_score)
+            sums = self._begin_sums(operands, results, lineage, is_score=is_score, is_of_labels=origin == Origin.BATCH)
         views: list[View | None] = []
         changed = list(zip(targets, written, strict=True))
         for x in results:
@@ -311,7 +316,7 @@ class Tape:
         return Operands(operation, name_arguments(operation, args, kwargs), inputs, places)
 
     def _begin_sums(
-        self, operands: Operands, results: list[Tensor], lineage: int, *, is_score: bool
+        self, operands: Operands, results: list[Tensor], lineage: int, *, is_score: bool, is_of_labels: bool
     ) -> list[AwaitedSum]:
         """Send this machine's parts, if the operation adds up the samples.
 
@@ -323,10 +328,14 @@ class Tape:
         key = f"sum {lineage} {self._lineages[lineage]}"
         x, place = next((x, operands.places[id(x)]) for x in operands.tensors if id(x) in operands.places)
         self.has_summed_selection |= place.samples.is_selection
+        others = (length for dim, length in enumerate(x.shape) if dim != place.rows.dim)
+        width = math.prod(others) * place.rows.outer * place.rows.inner
         if (is_score or parts[0].items is not None) and not operands.is_loss_of_classes:
-            others = (length for dim, length in enumerate(x.shape) if dim != place.rows.dim)
-            key += f" of {math.prod(others) * place.rows.outer * place.rows.inner}"
+            key += f" of {width}"
         sums = {f"{key} {number}": AwaitedSum() for number in range(len(parts))}
+        if is_of_labels:
+            sums[f"{key} 0"].of_labels = parts[0].total
+            parts[0] = parts[0]._replace(width=width)
         for name, part in zip(sums, parts, strict=True):
             self.send_sum(name, part)
         self.sums |= sums

@@ -14,6 +14,7 @@ Whole values never mix with estimates for long. Once one cannot be computed, the
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -40,7 +41,7 @@ from ..shared.torch_internals import (
 from ..shared.unrecorded import unrecorded
 from .guards import is_loss
 from .layouts import Layout, fits, list_rows
-from .partial_sums import PartialSum, add_up, weigh_mean
+from .partial_sums import PartialSum, add_up, have_equal_widths, weigh_mean
 from .rows import Fill, Rows
 from .samples import mark_filled
 from .sources import MAX_BATCH_BYTES, MAX_OUTPUT_BYTES, OwnRows, Part, Source, list_tensors_with_rows, unpack
@@ -51,6 +52,7 @@ _FACTORIES: Final = frozenset(("arange", "eye", "full", "ones", "zeros"))
 _DRAWS: Final = frozenset(("rand", "randn", "randint"))
 _OF_SIZES: Final = frozenset(("shape", "size", "numel", "nelement", "__len__"))
 _UNFOLLOWED: Final = frozenset(("backward", "grad", "device", "dtype", *_OF_SIZES))
+_ROUNDING: Final = 1e-4
 _BATCH: Final = "the batch"
 _UNREPEATABLE: Final = "they need a list, compiled code or padding, or more than sums and means of large tensors"
 _ROWS: Final = "the loop reads its predictions or labels before backward(), or beside lists or large inputs"
@@ -86,6 +88,7 @@ class WholeValues:
 
     Attributes:
         on_collecting: is called once the loop is seen to keep the rows of its batches.
+        count_items_of_loss: returns what the loss of the present backward pass is a mean over in this slice.
         count_items: returns what a masked loss that a model has returned is a mean over, if that is known.
         sees_loop: returns whether :meth:`call` gets the loop's calls at present.
     """
@@ -100,6 +103,7 @@ class WholeValues:
         self._gather = gather
         self._on_estimates = on_estimates
         self.on_collecting: Callable[[], None] = lambda: None
+        self.count_items_of_loss: Callable[[], float | None] = lambda: None
         self.count_items: Callable[[Tensor], float | None] = lambda _: None
         self.sees_loop: Callable[[], bool] = bool
         self.tape = Tape()
@@ -121,6 +125,8 @@ class WholeValues:
         self._has_masks = False
         self._passes_left = 0
         self._copies: list[Tensor] = []
+        self._padded_sums: list[Tensor] = []  # This machine's parts of sums of labels whose padding has differed.
+        self._items_of_loss: float | None = None
         self._read_loss: Tensor | None = None
 
     # The batches
@@ -213,13 +219,23 @@ class WholeValues:
         if self.tape.values:
             with _OwnWork():
                 self._give_up_if_unknown()
+                self._check_padded_sums()
                 self._write_numbers()
                 self._write_kept_rows(is_last=is_last)
         if is_last:
             self.drop()
             self._kept_rows.clear()
         self._own = None
+        self._padded_sums = []
         self.tape.begin_next_batch()
+
+    def _check_padded_sums(self) -> None:
+        """Only the count by which the loss is divided is known to leave out the padding. An empty slice has none."""
+        if (items := self._items_of_loss) == 0:
+            return
+        for own in self._padded_sums:
+            if items is None or own.numel() > 1 or not math.isclose(float(own), items, rel_tol=_ROUNDING):
+                self._on_estimates("a sum of labels may include padding, which differs among the slices")
 
     def drop(self) -> None:
         """Leave the script's tensors as they are."""
@@ -300,6 +316,7 @@ class WholeValues:
             if not self._receive(attachments):
                 return
             self._own.clear()
+            self._items_of_loss = self.count_items_of_loss()
             self._passes_left = max(0, self._passes_left - 1)
             if loss is None or self.tape.find(loss) is None:
                 self._give_up()
@@ -334,10 +351,13 @@ class WholeValues:
         return True
 
     def _take_sums(self, parts: list[Part]) -> None:
+        tensors = [part.tensors for part in parts]
         for key, awaited in self.tape.sums.items():
             awaited.has_arrived = True
             with suppress(KeyError, RuntimeError):
-                awaited.whole = add_up(key, [part.tensors for part in parts]) if parts else None
+                awaited.whole = add_up(key, tensors) if parts else None
+                if parts and awaited.of_labels is not None and not have_equal_widths(key, tensors):
+                    self._padded_sums.append(awaited.of_labels)
         self.tape.sums = {}
 
     # The script's tensors

@@ -58,7 +58,11 @@ class PlainLoop:
         self.allows_short = allows_short
         self.is_plain = is_plain
         self.filling = Filling(values or WholeValues())
+        self.filling.values.count_items_of_loss = self._count_items_of_loss
         self.test = LoopTest(data, self.filling, allows_short=allows_short)
+
+    def _count_items_of_loss(self) -> float | None:
+        return None if (tokens := self._controller.work.tokens) is None else tokens.own
 
     def is_filled(self, findings: Findings) -> bool:
         """Return whether this training gets no short slices. It never changes from filled ones to those."""
