@@ -12,7 +12,7 @@ from stretto.joined.protocol import events
 from stretto.joined.protocol.ledger import origin_of
 from stretto.joined.protocol.replicas import ReplicaEvent, ReplicaState
 from stretto.joined.protocol.run_state import RunConfig, RunState
-from stretto.joined.protocol.status import RUNNING, Report, Status
+from stretto.joined.protocol.status import RUNNING, Participant, Report, Status
 
 # The others wait this long for a script without a sign of life, or as long as this number of their steps takes.
 PATIENCE_SECONDS: Final = 60.0
@@ -75,6 +75,11 @@ def can_catch_up(report: Report, global_step: int, state: RunState) -> bool:
     has_first_weights = origin_of(report.initial_checksums) == state.sharing.origin
     has_loaded_steps = report.has_loaded_state and global_step > report.steps
     return has_first_weights or has_loaded_steps or report.data.recipe.counts_steps
+
+
+def is_ahead(one: Participant, state: RunState) -> bool:
+    """Return whether a new script has gone beyond the run's weights from a checkpoint of its own."""
+    return one.report.has_loaded_state and one.global_step > state.global_step
 
 
 def find_first_step(state: RunState, global_step: int) -> int:

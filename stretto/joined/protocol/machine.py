@@ -619,20 +619,31 @@ class Machine:
 
     def _restore_scripts(self, participants: Sequence[Participant]) -> bool:
         """No script has the state of the last round. Return whether these have got it; otherwise all start again."""
+        first = participants[0]
+        is_exact = sync_mode_of(self._weights.config, self.state).is_synchronous
+        has_tried = self._has_gone_back
+        if is_exact and resuming.must_continue_checkpoint(self.state, self._group, first, has_gone_back=has_tried):
+            self.state = events.choose_trainer(self.state, first.machine)
+            self._start_again(f"machine {first.machine} has a checkpoint beyond the last copy, and continues from it")
+            return False
         own = next((one for one in participants if one.machine == self._share), None)
         script = None if own is None else self.script
         self._weights.unpark()
         self.state = resuming.restore_scripts(self.state, self._group, self._disk, script, own)
-        is_exact = sync_mode_of(self._weights.config, self.state).is_synchronous
-        must_go_back = is_exact and resuming.needs_earlier_copy(
-            self.state, self._group, self._disk, participants[0], has_gone_back=self._has_gone_back
-        )
-        if must_go_back:
-            self._has_gone_back = True
-            self._say("the scripts lack the latest optimizer state, so they start again from the last whole copy")
-            self._close_script()
-            self._go_back()
-        return not must_go_back
+        if is_exact and resuming.needs_earlier_copy(
+            self.state, self._group, self._disk, first, has_gone_back=has_tried
+        ):
+            self._start_again(
+                "the scripts lack the latest optimizer state, so they start again from the last whole copy"
+            )
+            return False
+        return True
+
+    def _start_again(self, line: str) -> None:
+        self._has_gone_back = True
+        self._say(line)
+        self._close_script()
+        self._go_back()
 
     def _may_have_caught_up(self, statuses: Sequence[Status]) -> bool:
         """A machine that nobody awaits has sent its status right after the last round, so that status is old.

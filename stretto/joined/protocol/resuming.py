@@ -16,7 +16,7 @@ from stretto.hooks.messages.leader import ENDING, STOP, Decision, TrainingHistor
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined.protocol import checks, events
-from stretto.joined.protocol.attendance import can_catch_up
+from stretto.joined.protocol.attendance import can_catch_up, is_ahead
 from stretto.joined.protocol.disk import Disk, Saved
 from stretto.joined.protocol.divisions import division_of, sync_mode_of
 from stretto.joined.protocol.gathering import gather
@@ -117,6 +117,15 @@ def _have_shared_weights(saved: Saved, participants: Sequence[Participant]) -> b
     """Without a framework, a script also saves between local steps, and while it fast-forwards."""
     starts = {tuple(one.report.initial_checksums) for one in participants}
     return len(starts) == 1 and sync_mode_of(saved.config, saved.state).is_synchronous
+
+
+def must_continue_checkpoint(state: RunState, group: Group, first: Participant, *, has_gone_back: bool) -> bool:
+    """Return whether the furthest of the new scripts must start again alone, so that the run takes its checkpoint.
+
+    With the run's weights, it would skip the steps in between. All machines call it. ``has_gone_back``: whether the run
+    has just started its scripts again, to no avail.
+    """
+    return is_ahead(first, state) and not any(gather(group, has_gone_back, bool).values())
 
 
 def restore_scripts(

@@ -119,3 +119,11 @@ def test_batch_norm_is_sliced_for_a_clear_gain():
 def test_an_added_machine_brings_no_trial_of_batch_norm():
     training = by_default(0.2, 0.2, steps=150, fastest=False, has_batch_norm=True)
     assert "calling" not in phases(run(training, Fault(8.0, "add", (0,))))
+
+
+def test_a_checkpoint_beyond_the_last_copy_is_continued_if_the_other_script_fails_while_it_starts():
+    """With the weights of the copy, the script that has loaded it would skip the steps in between."""
+    faults = Fault(8.41, "crash", (1,)), Fault(9.92, "crash", (0,))
+    cluster = run(by_default(0.5, 0.5, steps=45, fastest=False, least_work=0.0), *faults, saves_every=3)
+    assert "has a checkpoint beyond the last copy" in said(cluster) and "checkpoint of step 24" in said(cluster)
+    assert_exact(cluster)

@@ -30,6 +30,7 @@ from stretto.joined.protocol.attendance import (
     find_final,
     find_first_step,
     is_active,
+    is_ahead,
 )
 from stretto.joined.protocol.divisions import broken_cycles, descriptions, step_tally, step_times
 from stretto.joined.protocol.divisions.assigning import Assigner
@@ -379,7 +380,7 @@ def _leave_out_ahead(
     Raises:
         DataError: all must wait, and a replay has written their checkpoints.
     """
-    ahead = [one for one in participants if one.report.has_loaded_state and one.global_step > state.global_step]
+    ahead = [one for one in participants if is_ahead(one, state)]
     others = [one for one in participants if one not in ahead]
     usable = others or [one for one in ahead if not one.report.has_replayed_checkpoint]
     if ahead and not (usable or find_awaited(statuses, state)):
@@ -483,7 +484,10 @@ def _choose_leader(
 
 
 def _note_estimates(sharing: Sharing, participants: Sequence[Participant], *, has_admitted: bool) -> Sharing:
-    """Call it after a round's choice of the division, so that the run can still discard its shared steps for them."""
+    """Record whether the scripts' metrics are estimates.
+
+    Call it after a round has chosen the division, so that the run can still discard the steps that it has shared.
+    """
     found = [one.report.data for one in participants]
     clauses = [sharing.lasting_estimates, *(data.lasting_estimates for data in found)]
     lacks_sums = has_admitted and any(data.has_late_sums for data in found)
