@@ -25,6 +25,16 @@ def pad(samples):
     }
 
 
+def fit_with_accumulation(model_class):
+    import lightning
+
+    torch.manual_seed(0)
+    model = model_class()
+    fitter = lightning.Trainer(max_epochs=2, accelerator="cpu", accumulate_grad_batches=2, enable_progress_bar=False)
+    fitter.fit(model, DataLoader(torch.randn(8 * STEPS, 5), 8))
+    return model
+
+
 def trainer(ignores_padding=True, accumulate=1):
     """Classifies texts of different lengths with BERT."""
     import transformers
@@ -108,10 +118,7 @@ def lightning_with_codebook():
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), 0.05)
 
-    torch.manual_seed(0)
-    model = Model()
-    fitter = lightning.Trainer(max_epochs=2, accelerator="cpu", accumulate_grad_batches=2, enable_progress_bar=False)
-    fitter.fit(model, DataLoader(torch.randn(8 * STEPS, 5), 8))
+    model = fit_with_accumulation(Model)
     torch.save({"weights": model.state_dict(), "rows": 8}, f"{MACHINE}.pt")
 
 
@@ -158,10 +165,7 @@ def lightning_with_queue(reads):
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), 0.05)
 
-    torch.manual_seed(0)
-    model = Model()
-    fitter = lightning.Trainer(max_epochs=2, accelerator="cpu", accumulate_grad_batches=2, enable_progress_bar=False)
-    fitter.fit(model, DataLoader(torch.randn(8 * STEPS, 5), 8))
+    model = fit_with_accumulation(Model)
     torch.save({"weights": dict(model.named_parameters()), "rows": len(QUEUE)}, f"{MACHINE}.pt")
 
 

@@ -127,16 +127,17 @@ class Reason(Message):
 
     @property
     def is_fault(self) -> bool:
-        """Whether a run without options must not end with success.
+        """Whether it makes a run without options fail.
 
-        It may if it differs only as another seed, DDP or a clock would make it, or in a way that the user has accepted.
+        Differences that another seed, DDP or a clock would cause too are no faults, nor are those that a user accepts.
         """
         return self.cause in _FAULTS
 
     def replaces(self, earlier: Reason | None) -> bool:
-        """Return whether a run tells this deviation. It tells the first one, unless that was only a doubt.
+        """Return whether this deviation is graver than ``earlier``, so that the run reports it instead.
 
-        A harmless one, such as batch norm, must not hide a fault, and no fault a reason to stop sharing.
+        A reason for one machine outranks any other fault, and a fault outranks a harmless cause, such as batch norm.
+        Between equals, a certain one outranks a doubt.
         """
         if earlier is None:
             return True

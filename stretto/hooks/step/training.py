@@ -56,7 +56,7 @@ class ScriptTraining:
         return self._lack_of_state if self.is_alone else self._deviation
 
     def note_estimates(self, clause: str, *, is_lasting: bool = False) -> None:
-        """They are lasting if the script's own code is the cause, so that one machine should train instead."""
+        """Record why metrics are estimates. ``is_lasting``: the script's code is the cause, so later ones are too."""
         if is_lasting and not self.lasting_estimates:
             self.lasting_estimates = clause
         if not self.estimates:

@@ -44,7 +44,7 @@ _WEIGHTS_LOST: Final = (
 
 
 class _NoWeightsToAdmit(Exception):
-    """No script has finite weights, and the run's last good ones lack some steps. So these machines must wait."""
+    """New machines must wait: no script has finite weights to give them, and the last good ones lack some steps."""
 
     def __init__(self, machines: frozenset[int]) -> None:
         self.machines = machines

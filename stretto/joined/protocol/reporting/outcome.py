@@ -100,7 +100,7 @@ def describe_untrained_shards(
 def describe_fault(statuses: Sequence[Status], state: RunState, config: RunConfig) -> str:
     """Return the error of a run without options whose model is not the script's own; empty for any other run.
 
-    If one script has stopped earlier, as by its clock, the further steps of the others lack its samples. That is none.
+    It is no error if steps lack the samples of a script that had already finished, as by its clock.
     """
     has_shared = bool(state.sharing.assignments) and not state.use.is_undivided
     if not (config.keeps_training and has_shared and (fault := state.all_reduce.fault)):
