@@ -13,6 +13,7 @@ from support import forked, scripted_policy
 from test_joined_runs import join as join
 from torch import nn
 from torch.nn import functional as F
+from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader, TensorDataset
 
 from stretto.hooks.install import install
@@ -183,15 +184,15 @@ def set_up_texts(*, pads=False):
     """About a third of the labels are ignored. With ``pads``, a batch is as long as its longest text."""
 
     def collate(samples):
-        words, labels = map(torch.stack, zip(*samples, strict=True))
-        length = int((labels >= 0).any(0).nonzero().max()) + 1 if pads else None
-        return words[:, :length].clone(), labels[:, :length].clone()
+        words, labels = zip(*samples, strict=True)
+        return pad_sequence(words, batch_first=True), pad_sequence(labels, batch_first=True, padding_value=-100)
 
     torch.manual_seed(0)
     words = torch.randint(CLASSES, (SAMPLES, 24))
     labels = words.where(torch.arange(24) < torch.randint(8, 25, (SAMPLES, 1)), -100)
     model = Tagger()
-    loader = DataLoader(TensorDataset(words, labels), 16, shuffle=True, collate_fn=collate)
+    samples = [(x[y >= 0], y[y >= 0]) if pads else (x, y) for x, y in zip(words, labels, strict=True)]
+    loader = DataLoader(samples, 16, shuffle=True, collate_fn=collate)
     return model, torch.optim.SGD(model.parameters(), 0.5), loader
 
 
@@ -218,7 +219,8 @@ def gets_its_masked_loss():
         loss, logits = model(words, labels)
         before = loss.item()
         update(optimizer, loss / 2)
-        yield (labels >= 0).sum().item()
+        yield (labels >= 0).sum().item(), (labels >= 0).sum(1).sum().item()
+        yield F.cross_entropy(logits.detach().flatten(0, 1), labels.flatten()).item()
         yield before, loss.item(), (logits[labels >= 0].argmax(1) == labels[labels >= 0]).sum().item()
 
 
@@ -279,6 +281,17 @@ def penalizes_gradients():
         yield loss.item(), penalty.item()
 
 
+def reads_gradients_of_its_masked_loss():
+    """The gradient of a plain sum has one element for all samples."""
+    model, optimizer, loader = set_up_texts()
+    for words, labels in loader:
+        loss = F.cross_entropy((logits := model(words)).flatten(0, 1), labels.flatten())
+        torch.autograd.grad(logits.sum((1, 2)), logits, torch.ones(()).expand(len(words)))
+        (gradient,) = torch.autograd.grad(loss, logits, retain_graph=True)
+        update(optimizer, loss)
+        yield gradient.flatten(1).norm(dim=1).mean().item()
+
+
 def has_an_unusual_loss():
     model, optimizer, loader = set_up(30, outputs=10_000)
     for x, y in loader:
@@ -304,6 +317,9 @@ def reads_no_plain_sum(what):
         "padding": lambda x, y: (x.argmax(2) == y).float().mean(),
         "padding with a graph": lambda x, y: logits.softmax(2).amax(2).mean(),
         "padding of labels": lambda x, y: (y < 0).sum(),
+        "padding by sample": lambda x, y: x.amax(2).mean(1).mean(),
+        "padding of labels by sample": lambda x, y: (y < 0).sum(1).float().mean(),
+        "padding in a loss": lambda x, y: F.cross_entropy(x.flatten(0, 1), y.clamp(0).flatten()),
         "padding by position": lambda x, y: (y >= 0).sum(0)[0],
     }
     for _ in range(2):
@@ -486,6 +502,7 @@ def test_sums_and_means_of_large_outputs_are_those_of_the_script_alone(join, loo
     [
         *("spread", "neighbors", "centered", "ranks"),
         *("length", "length in a module", "length in PyTorch"),
+        "padding of labels",
     ],
 )
 def test_without_options_one_machine_trains_a_loop_whose_metric_would_be_an_estimate(join, monkeypatch, what):
@@ -497,16 +514,21 @@ def test_without_options_one_machine_trains_a_loop_whose_metric_would_be_an_esti
     torch.testing.assert_close(ended.saved(0), ended.saved("alone"))
 
 
-@pytest.mark.parametrize("what", ["padding", "padding with a graph", "padding by position"])
+@pytest.mark.parametrize("what", ["padding", "padding with a graph", "padding by position", "padding by sample"])
 def test_a_metric_that_may_count_unequal_padding_is_called_an_estimate(join, what):
-    """Without options, the comparison of the slices may end their sharing first."""
     _, ended = train(join, "reads_no_plain_sum", "--share=1,1", what=what)
     assert "Some training metrics are estimates" in ended.said and "because they need" in ended.said
 
 
-def test_so_is_a_count_of_labels_that_the_loss_does_not_vouch_for(join):
-    _, ended = train(join, "reads_no_plain_sum", "--share=1,1", what="padding of labels")
-    assert "a sum of labels may include padding" in ended.said and "unless the loop decides" in ended.said
+@pytest.mark.parametrize("what", ["padding of labels", "padding of labels by sample", "padding in a loss"])
+def test_so_is_a_count_of_labels_that_the_loss_does_not_vouch_for(join, what):
+    _, ended = train(join, "reads_no_plain_sum", "--share=1,1", what=what)
+    assert "they may count padding" in ended.said and "unless the loop decides" in ended.said
+
+
+def test_so_is_the_norm_of_the_gradients_of_a_masked_loss(join):
+    _, ended = train(join, "reads_gradients_of_its_masked_loss", "--share=1,1")
+    assert "Some training metrics are estimates" in ended.said and "unless the loop decides" in ended.said
 
 
 def test_without_options_a_metric_after_the_backward_pass_of_a_micro_batch_is_computed(join, monkeypatch):

@@ -6,6 +6,7 @@ known to keep the samples apart ends that.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping
 from functools import cache, lru_cache
@@ -54,7 +55,8 @@ class Samples(NamedTuple):
 @lru_cache(256)
 def _find_rows(shape: tuple[int, ...], strides: tuple[int, ...], offset: int, step: int, count: int) -> Rows | None:
     """The storage repeats ``count`` rows of ``step`` elements. No other dimension may lead from one row to another."""
-    period = step * count
+    if not (period := step * count):  # (an expanded tensor has one row for all)
+        return None
     dims = list(zip(shape, strides, strict=True))
     extents = [(length - 1) * stride if stride % period else 0 for length, stride in dims]
     for dim, (length, stride) in enumerate(dims):
@@ -133,6 +135,13 @@ class Operands(NamedTuple):
         dims = self.named.get("dim")
         dims = [dims] if isinstance(dims, int) else dims or range(ndim)
         return [dim % ndim for dim in dims]
+
+    def count_combined(self) -> int:
+        """Return how many elements of a sample go into each element of a result that keeps the samples apart."""
+        if self.name not in _ALONG_DIMENSIONS:
+            return 1
+        x = self.tensors[0]
+        return math.prod(x.shape[dim] for dim in self.list_dimensions(x.ndim))
 
     def find_common_place(self) -> Place | None:
         """Return the place of the samples once all tensors are broadcast; None if they do not fit each other."""

@@ -34,6 +34,7 @@ from ..shared.torch_internals import (
 from .partial_sums import PartialSum, reduce_own
 from .samples import Operands, Samples, follow
 
+_CHECKSUMS: Final = 1 << 32
 _MAX_SUM_BYTES: Final = 1 << 16
 _MAX_COPIED_BYTES: Final = 1 << 22
 """The loop may write into a larger tensor of its own, but that would take long to copy in each step."""
@@ -59,6 +60,8 @@ class Value:
         samples: its rows, if each follows from one sample of the present batch.
         is_doubtful: whether the tape may turn out to lack the other machines' rows of it.
         lineage: a checksum of the operations from which it follows. It is the same on all machines.
+        combined: a checksum of the lengths along which these have worked within a sample, as in ``x.mean(1)``.
+            It differs between machines whose slices had different padding there.
     """
 
     batch: int
@@ -68,6 +71,7 @@ class Value:
     samples: Samples | None = None
     is_doubtful: bool = False
     lineage: int = 0
+    combined: int = 0
 
 
 @dataclass
@@ -269,10 +273,12 @@ class Tape:
         operands = self._find_operands(operation, args, kwargs, inputs, followed)
         lineage = _find_lineage(operation, [value.lineage for _, value in followed])
         is_doubtful = not is_repeatable or any(value.is_doubtful for _, value in followed)
+        combined = sum(value.combined for _, value in followed) % _CHECKSUMS
         sums = []
         if operands is not None and is_doubtful and not written:
             is_score = Origin.OUTPUTS in origin and not (has_gradient and self.is_before_backward)
-            sums = self._begin_sums(operands, results, lineage, is_score=is_score, is_of_labels=origin == Origin.BATCH)
+            is_of_labels = origin == Origin.BATCH
+            sums = self._begin_sums(operands, results, lineage, combined, is_score=is_score, is_of_labels=is_of_labels)
         views: list[View | None] = []
         changed = list(zip(targets, written, strict=True))
         for x in results:
@@ -286,6 +292,7 @@ class Tape:
                 arguments = None  # (the whole batch selects another number of rows)
             value.is_doubtful |= is_doubtful or arguments is None
             value.lineage = lineage
+            value.combined = combined + operands.count_combined() - 1 if operands and value.samples else 0
             value.batch = self.batch
             value.origin |= origin | Origin.LOSS if has_gradient and not value.has_rows else origin
         if changed:
@@ -316,11 +323,19 @@ class Tape:
         return Operands(operation, name_arguments(operation, args, kwargs), inputs, places)
 
     def _begin_sums(
-        self, operands: Operands, results: list[Tensor], lineage: int, *, is_score: bool, is_of_labels: bool
+        self,
+        operands: Operands,
+        results: list[Tensor],
+        lineage: int,
+        combined: int,
+        *,
+        is_score: bool,
+        is_of_labels: bool,
     ) -> list[AwaitedSum]:
         """Send this machine's parts, if the operation adds up the samples.
 
         A score or a mean may include padding, so the slices must have as much. The test of the loss has found none.
+        A sum of labels may have unequal padding if it counts what the loss counts, and so may a loss of classes.
         """
         if any(x.nbytes > _MAX_SUM_BYTES for x in results) or not (parts := reduce_own(operands)):
             return []
@@ -331,11 +346,11 @@ class Tape:
         others = (length for dim, length in enumerate(x.shape) if dim != place.rows.dim)
         width = math.prod(others) * place.rows.outer * place.rows.inner
         if (is_score or parts[0].items is not None) and not operands.is_loss_of_classes:
-            key += f" of {width}"
+            key += f" of {width + combined * is_score}"
         sums = {f"{key} {number}": AwaitedSum() for number in range(len(parts))}
-        if is_of_labels:
-            sums[f"{key} 0"].of_labels = parts[0].total
-            parts[0] = parts[0]._replace(width=width)
+        if is_of_labels or (is_score and operands.is_loss_of_classes):  # (its last part is the weight of its labels)
+            sums[f"{key} {len(parts) - 1}"].of_labels = parts[-1].total
+            parts[-1] = parts[-1]._replace(width=width + combined)
         for name, part in zip(sums, parts, strict=True):
             self.send_sum(name, part)
         self.sums |= sums

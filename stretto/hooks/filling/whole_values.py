@@ -235,7 +235,7 @@ class WholeValues:
             return
         for own in self._padded_sums:
             if items is None or own.numel() > 1 or not math.isclose(float(own), items, rel_tol=_ROUNDING):
-                self._on_estimates("a sum of labels may include padding, which differs among the slices")
+                self._on_estimates("they may count padding, which differs among the slices", is_lasting=True)
 
     def drop(self) -> None:
         """Leave the script's tensors as they are."""
@@ -486,7 +486,7 @@ class WholeValues:
                 self._give_up()  # (that number is no tensor)
             result = function(*args, **kwargs)
             if name == "grad" and isinstance(result, tuple):
-                self._add_gradients(list_tensors(args[1]), result)
+                self._add_gradients(list_tensors(args[0]), list_tensors(args[1]), result)
             return result
         if self.tape.follows_any((args, kwargs)):
             self.tape.has_summed_selection = False
@@ -503,9 +503,15 @@ class WholeValues:
         with assigned(self.tape, "sees_sizes", type(module).__module__.startswith("torch.nn.")):
             return self.call(call, "module", args, kwargs)
 
-    def _add_gradients(self, inputs: list[Tensor], gradients: tuple[Tensor | None, ...]) -> None:
-        """Follow the results of ``autograd.grad()``, as for a gradient penalty. Each has the samples of its input."""
+    def _add_gradients(self, outputs: list[Tensor], inputs: list[Tensor], gradients: tuple[Tensor | None, ...]) -> None:
+        """Follow the results of ``autograd.grad()``, as for a gradient penalty. Each has the samples of its input.
+
+        Those of a masked loss are unknown: they are divided by the items of this slice.
+        """
         with _OwnWork():
+            if self._has_masks and not all(map(self.tape.may_have_rows, outputs)):
+                self.tape.add_unknown(list_tensors(gradients))
+                return
             for x, gradient in zip(inputs, gradients, strict=False):
                 if gradient is not None:
                     self.tape.add_like(gradient, x)
