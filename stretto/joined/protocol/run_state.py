@@ -163,6 +163,14 @@ class RunState(Struct, frozen=True, kw_only=True):
         return self.round > 0 or self.steps > 0
 
     @property
+    def fault(self) -> Reason | None:
+        """Why a run without options must not end with success. An obstacle counts once machines make local steps."""
+        own = self.all_reduce
+        makes_local_steps = own.until is not None and not self.use.is_undivided
+        found = own.deviation, own.obstacle if makes_local_steps else None
+        return next((one for one in found if one is not None and one.is_fault), None)
+
+    @property
     def least_bits(self) -> int:
         """The fewest that the run may choose."""
         return max(self.all_reduce.least_bits, self.all_reduce.check.at(self.global_step).bits)

@@ -212,12 +212,6 @@ class AllReduceState(Struct, frozen=True, kw_only=True):
     slices_unknown_loss: bool = False
 
     @property
-    def fault(self) -> Reason | None:
-        """Why a run without options must not end with success. An obstacle counts once it has ended all-reduces."""
-        found = self.deviation, self.obstacle if self.until else None
-        return next((one for one in found if one is not None and one.is_fault), None)
-
-    @property
     def blames_link(self) -> bool:
         """Whether a slow link is the obstacle. A resumed run knows only its text."""
         return self.obstacle is not None and (self.obstacle.cause is Cause.SLOW_LINK or self.probe_step is not None)

@@ -170,11 +170,11 @@ def _read_metadata(path: Path, key: str) -> str:
 
 def _to_saved(value: Any) -> Any:
     given: dict[str, Any] = {}
-    if isinstance(value, AllReduceState):
-        given["timings"] = ()
-        given["obstacle"] = explain(value.obstacle) if value.obstacle else ""
-        given["deviation"] = explain(value.deviation) if value.deviation else ""
-        given["fault"] = explain(value.fault) if value.fault else ""
+    if isinstance(value, RunState):
+        own = value.all_reduce
+        reasons = {"obstacle": own.obstacle, "deviation": own.deviation, "fault": value.fault}
+        sentences = {name: explain(reason) if reason else "" for name, reason in reasons.items()}
+        given["all_reduce"] = _translate(own, _SAVED_TYPES, _to_saved, timings=(), **sentences)
     return _translate(value, _SAVED_TYPES, _to_saved, **given)
 
 

@@ -103,10 +103,10 @@ def describe_fault(statuses: Sequence[Status], state: RunState, config: RunConfi
     It is no error if steps lack the samples of a script that had already finished, as by its clock.
     """
     has_shared = bool(state.sharing.assignments) and not state.use.is_undivided
-    if not (config.keeps_training and has_shared and (fault := state.all_reduce.fault)):
+    if not (config.keeps_training and has_shared and (fault := state.fault)):
         return ""
-    ends = [status.global_step for status in statuses if status.state == "finished"]
-    if fault.cause is Cause.INCOMPLETE_STEP and int(fault.details[0]) > min(ends):
+    ends = [s.global_step for s in statuses if s.state == "finished" and not state.of(s.machine).is_behind]
+    if fault.cause is Cause.INCOMPLETE_STEP and any(0 < end < int(fault.details[0]) for end in ends):
         return ""
     return (
         f"the model {'may not be' if fault.is_doubt else 'is not'} the script's own: {explain(fault)}. It is kept, but "

@@ -52,7 +52,7 @@ class AllReduce:
         """Each round is full. It compares the weights, and takes the uncompressed mean of those that differ."""
         state = _note_deviations(plan)
         skips_steps = plan.admitted and not plan.weights and state.global_step > before.global_step
-        if before.round and skips_steps:
+        if before.round and before.global_step and skips_steps:  # (at step 0, the run has begun its count anew)
             state = events.deviate(state, because(Cause.INCOMPLETE_STEP, before.global_step + 1, 0.0))
         contributors = (one for one in plan.participants if one.machine in plan.weights)
         if not plan.has_whole_steps and any(one.report.data.slices_unknown_loss for one in contributors):
