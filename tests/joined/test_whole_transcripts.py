@@ -141,7 +141,8 @@ def test_a_script_that_asks_is_told_why_nobody_answers(session, monkeypatch):
 
 
 def test_spares(session, monkeypatch):
-    """The advice follows the measured times, which a busy machine changes. ``test_policy.py`` checks the gain."""
+    """A busy machine changes the measured times, and with them the advice and who trains. Other tests check both."""
+    monkeypatch.setattr("stretto.joined.protocol.divisions.step_times._NOISE_SECONDS", 1e3)
     monkeypatch.setattr("stretto.joined.protocol.policy.choice._find_gain_of_fastest", lambda *_: 1.8)
     session.type("stretto join --local 2 -- python train.py --contrastive")
     session.check("spares")
