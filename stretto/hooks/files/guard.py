@@ -134,7 +134,8 @@ class FileGuard:
     def _protect(self, name: object, *, keeps_content: bool) -> None:
         if not self._is_installed or not isinstance(name, (str, bytes, os.PathLike)):
             return
-        if self._is_cache(path := Path(os.path.realpath(os.fsdecode(name)))):  # (so are Stretto's own notes)
+        path = Path(os.path.realpath(os.fsdecode(name)))
+        if self._is_cache(path):  # (Stretto's own notes count as a cache too)
             return
         with self._changing(path):
             if not os.path.lexists(path) and self._is_result(path):

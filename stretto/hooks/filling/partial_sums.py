@@ -21,7 +21,7 @@ _MEAN: Final = 1
 class PartialSum(NamedTuple):
     """One machine's part of a ``total``. A mean also has its part of the ``items``.
 
-    ``width`` is the number of elements of a sample, if the machines are to compare it.
+    ``width`` grows with the padding of a sample. It is given only if the machines are to compare it.
     """
 
     total: Tensor

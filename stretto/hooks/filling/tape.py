@@ -34,7 +34,7 @@ from ..shared.torch_internals import (
 from .partial_sums import PartialSum, reduce_own
 from .samples import Operands, Samples, follow
 
-_CHECKSUMS: Final = 1 << 32
+_CHECKSUM_MODULUS: Final = 1 << 32
 _MAX_SUM_BYTES: Final = 1 << 16
 _MAX_COPIED_BYTES: Final = 1 << 22
 """The loop may write into a larger tensor of its own, but that would take long to copy in each step."""
@@ -60,8 +60,8 @@ class Value:
         samples: its rows, if each follows from one sample of the present batch.
         is_doubtful: whether the tape may turn out to lack the other machines' rows of it.
         lineage: a checksum of the operations from which it follows. It is the same on all machines.
-        combined: a checksum of the lengths along which these have worked within a sample, as in ``x.mean(1)``.
-            It differs between machines whose slices had different padding there.
+        combined: a checksum of the lengths of the dimensions that these operations have reduced or normalized, as in
+            ``x.mean(1)``. It differs between machines whose slices had different padding in such a dimension.
     """
 
     batch: int
@@ -273,7 +273,7 @@ class Tape:
         operands = self._find_operands(operation, args, kwargs, inputs, followed)
         lineage = _find_lineage(operation, [value.lineage for _, value in followed])
         is_doubtful = not is_repeatable or any(value.is_doubtful for _, value in followed)
-        combined = sum(value.combined for _, value in followed) % _CHECKSUMS
+        combined = sum(value.combined for _, value in followed) % _CHECKSUM_MODULUS
         sums = []
         if operands is not None and is_doubtful and not written:
             is_score = Origin.OUTPUTS in origin and not (has_gradient and self.is_before_backward)
@@ -335,7 +335,7 @@ class Tape:
         """Send this machine's parts, if the operation adds up the samples.
 
         A score or a mean may include padding, so the slices must have as much. The test of the loss has found none.
-        A sum of labels may have unequal padding if it counts what the loss counts, and so may a loss of classes.
+        A sum of labels, or a cross-entropy, is sent with its width instead, and is checked at the end of the batch.
         """
         if any(x.nbytes > _MAX_SUM_BYTES for x in results) or not (parts := reduce_own(operands)):
             return []

@@ -88,7 +88,7 @@ class WholeValues:
 
     Attributes:
         on_collecting: is called once the loop is seen to keep the rows of its batches.
-        count_items_of_loss: returns what the loss of the present backward pass is a mean over in this slice.
+        count_items_of_loss: returns by how many items, such as tokens, this slice's present loss is divided.
         count_items: returns what a masked loss that a model has returned is a mean over, if that is known.
         sees_loop: returns whether :meth:`call` gets the loop's calls at present.
     """
@@ -230,7 +230,10 @@ class WholeValues:
         self.tape.begin_next_batch()
 
     def _check_padded_sums(self) -> None:
-        """Only the count by which the loss is divided is known to leave out the padding. An empty slice has none."""
+        """Report the sums of labels that may count padding.
+
+        Only the count by which the loss is divided is known to leave it out. If that is 0, nothing can be compared.
+        """
         if (items := self._items_of_loss) == 0:
             return
         for own in self._padded_sums:

@@ -136,8 +136,8 @@ class Reason(Message):
     def replaces(self, earlier: Reason | None) -> bool:
         """Return whether this deviation is graver than ``earlier``, so that the run reports it instead.
 
-        A reason for one machine outranks any other fault, and a fault outranks a harmless cause, such as batch norm.
-        Between equals, a certain one outranks a doubt.
+        A cause in the script's own code outranks any other fault, and a fault outranks a harmless cause, such as batch
+        norm. Between equals, a certain one outranks a doubt.
         """
         if earlier is None:
             return True

@@ -120,7 +120,7 @@ def _have_shared_weights(saved: Saved, participants: Sequence[Participant]) -> b
 
 
 def must_continue_checkpoint(state: RunState, group: Group, first: Participant, *, has_gone_back: bool) -> bool:
-    """Return whether the furthest of the new scripts must start again alone, so that the run takes its checkpoint.
+    """Return whether the script with the latest step must start again alone, so that the run takes its checkpoint.
 
     With the run's weights, it would skip the steps in between. All machines call it. ``has_gone_back``: whether the run
     has just started its scripts again, to no avail.
