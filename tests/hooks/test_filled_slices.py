@@ -155,6 +155,36 @@ def test_these_loops_keep_their_gradients_and_the_claim(name):
     assert_sliced_exactly(EXACT[name](), fills=True)
 
 
+def pad_tokens(samples):
+    tokens = [one["tokens"][one["mask"]] for one in samples]
+    return {"x": pad(samples)["x"].transpose(0, 1), "tokens": nn.utils.rnn.pad_sequence(tokens, True, -100)}
+
+
+def trim(x, tokens):
+    """As ``pad_packed_sequence()`` does."""
+    return x[:, : (tokens >= 0).sum(1).max()]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("sorts", "inner", "keeps_padding"),
+    [(False, lambda x, _: x, True), (True, lambda x, _: x, False), (False, trim, False)],
+)
+def test_a_slice_keeps_the_padding_of_its_batch_unless_that_would_break_it(sorts, inner, keeps_padding):
+    def loss(m, b):
+        widths.append(b.x.shape[1])
+        return F.cross_entropy(m(b.x, b.tokens).mT, b.tokens)
+
+    def collate(samples):
+        return pad_tokens(sorted(samples, key=lambda one: -one["mask"].sum()) if sorts else samples)
+
+    widths = []
+    script = with_model(inner, loss, collate_fn=collate, batch=4, steps=12)
+    assert any(Machine(script, 1, fills=True).slices)
+    assert (widths == [b["x"].shape[1] for b in DataLoader(script.samples, **script.loader)]) == keeps_padding
+    assert_sliced_exactly(script, fills=True)
+
+
 def make_clipped(limit=5):
     model = nn.Linear(6, 6)
     model.bias.register_hook(lambda gradient: gradient.clamp(-limit, limit))

@@ -180,10 +180,14 @@ class Tagger(nn.Sequential):
         return logits if labels is None else (F.cross_entropy(logits.flatten(0, 1), labels.flatten()), logits)
 
 
-def set_up_texts(*, pads=False):
-    """About a third of the labels are ignored. With ``pads``, a batch is as long as its longest text."""
+def set_up_texts(*, pads=False, sorts=True, **options):
+    """About a third of the labels are ignored. With ``pads``, a batch is as long as its longest text.
+
+    If the collator also ``sorts``, each slice is collated on its own, and so has its own padding.
+    """
 
     def collate(samples):
+        samples = sorted(samples, key=lambda one: -len(one[0])) if sorts else samples
         words, labels = zip(*samples, strict=True)
         return pad_sequence(words, batch_first=True), pad_sequence(labels, batch_first=True, padding_value=-100)
 
@@ -192,7 +196,7 @@ def set_up_texts(*, pads=False):
     labels = words.where(torch.arange(24) < torch.randint(8, 25, (SAMPLES, 1)), -100)
     model = Tagger()
     samples = [(x[y >= 0], y[y >= 0]) if pads else (x, y) for x, y in zip(words, labels, strict=True)]
-    loader = DataLoader(samples, 16, shuffle=True, collate_fn=collate)
+    loader = DataLoader(samples, 16, shuffle=True, collate_fn=collate, **options)
     return model, torch.optim.SGD(model.parameters(), 0.5), loader
 
 
@@ -222,6 +226,22 @@ def gets_its_masked_loss():
         yield (labels >= 0).sum().item(), (labels >= 0).sum(1).sum().item()
         yield F.cross_entropy(logits.detach().flatten(0, 1), labels.flatten()).item()
         yield before, loss.item(), (logits[labels >= 0].argmax(1) == labels[labels >= 0]).sum().item()
+
+
+def counts_its_padding(workers=0, fails_at=None):
+    model, optimizer, loader = set_up_texts(pads=True, sorts=False, num_workers=workers)
+    for epoch in range(2):
+        for number, (words, labels) in enumerate(loader):
+            if (epoch, number) == fails_at and MACHINE == "1" and not Path("failed").exists():
+                Path("failed").touch()
+                os.kill(os.getpid(), signal.SIGKILL)
+            logits = model(words)
+            size = logits.square().sum()
+            update(optimizer, loss := F.cross_entropy(logits.flatten(0, 1), labels.flatten()))
+            yield loss.item(), labels.numel(), (labels < 0).sum().item(), labels.tolist()
+            if fails_at is None:  # (the sums of a lost machine's large outputs are missing)
+                hits = logits.argmax(2) == labels
+                yield size.item(), hits.float().mean(1).mean().item(), (hits.sum() / (labels >= 0).sum()).item()
 
 
 def reads_only_its_loss():
@@ -512,6 +532,23 @@ def test_without_options_one_machine_trains_a_loop_whose_metric_would_be_an_esti
     assert ended.code == 0 and "It matches the script running alone" in ended.said
     assert forked.ForkedPopen([sys.executable, __file__, "reads_no_plain_sum", "alone", f"what={what!r}"]).wait() == 0
     torch.testing.assert_close(ended.saved(0), ended.saved("alone"))
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_without_options_a_slice_has_the_padding_of_its_batch(join, monkeypatch, workers):
+    scripted_policy.share_if_possible(monkeypatch)
+    ended = join("counts_its_padding", file=__file__, chooses=True, workers=workers)
+    assert ended.code == 0 and "slice each batch" in ended.said and "trains alone" not in ended.said
+    assert "estimates" not in ended.said and "It matches" in ended.said and "unless the loop" not in ended.said
+    assert forked.ForkedPopen([sys.executable, __file__, "counts_its_padding", "alone"]).wait() == 0
+    for machine in (0, 1):
+        torch.testing.assert_close(ended.saved(machine), ended.saved("alone"), rtol=1e-4, atol=1e-5)
+
+
+def test_so_has_an_uneven_one_also_after_a_lost_machine(join):
+    alone, ended = train(join, "counts_its_padding", "--share=2,2,1", fails_at=(0, 9))
+    assert "restarted" in ended.said and "missed no sample" in ended.said
+    torch.testing.assert_close(ended.saved(0), alone, rtol=1e-4, atol=1e-5)
 
 
 @pytest.mark.parametrize("what", ["padding", "padding with a graph", "padding by position", "padding by sample"])

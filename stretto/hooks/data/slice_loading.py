@@ -1,5 +1,7 @@
 """Loads a slice, and fills it if the loop is to see batches of its own size. That happens in the data worker.
 
+A slice that is to have the padding of its batch is cut out of the whole batch, so each machine loads all its samples.
+
 A collator may drop unreadable samples. If a slice cannot be filled for that reason, the script gets the whole batch,
 which counts for all machines. If a short slice has no sample left, it gets the whole batch too, which does not count.
 """
@@ -17,10 +19,25 @@ from .checks.probes import has_position
 from .lazy_batches import OwnIndices, can_defer
 
 
-class SliceIndices(OwnIndices):
-    """The indices of a slice, which was cut under this ``key``. ``own`` and ``whole`` have the type of the sampler."""
+class Filler(NamedTuple):
+    """How the slices of one loader get the size of their batches.
 
-    own: Any
+    Attributes:
+        fill: gets the places of a slice in its batch, the size of that batch, and what the collator has returned.
+        loads_whole: whether the collator gets all samples of the batch, and not only those of the slice.
+    """
+
+    fill: Callable[[range, int, Any], Any]
+    loads_whole: bool
+
+
+class SliceIndices(OwnIndices):
+    """The indices of a slice, which was cut under this ``key``.
+
+    ``fill`` makes the script's batch from the ``loaded`` indices. Those and ``whole`` have the type of the sampler.
+    """
+
+    loaded: Any
     whole: Any
     key: int
     fill: Callable[[Any], Any] | None = None
@@ -47,7 +64,7 @@ def fetch(original: Callable[[Any, Any], Any], fetcher: Any, indices: Any) -> An
 
     if indices.fill is not None:
         with suppress(Exception):  # (the whole batch raises it again, unless the slice was the cause)
-            if (filled := indices.fill(original(fetcher, indices.own))) is not None:
+            if (filled := indices.fill(original(fetcher, indices.loaded))) is not None:
                 return FilledSlice(filled, indices.key)
         return Substitute(original(fetcher, indices.whole), indices.key)
 

@@ -22,7 +22,7 @@ from ..step.controller import StepController
 from .orders import Order
 from .passes import DataProgress, Pass
 from .shards import delegate_state
-from .slice_loading import FilledSlice, SliceIndices, Substitute, can_load_again
+from .slice_loading import FilledSlice, Filler, SliceIndices, Substitute, can_load_again
 from .sources import Source
 
 _UNDER_WAY: Final = 4096
@@ -34,7 +34,7 @@ class LossVerdict(NamedTuple):
 
     Attributes:
         least_samples: those that batch norm needs in a slice.
-        fills: by source, what fills a slice, given its size and that of its batch. None if slices stay short.
+        fills: by source, what fills a slice. None if slices stay short.
         whole_steps: those that the next tests need whole.
         pass_seconds: with a whole batch and with half of it, if those were timed.
     """
@@ -43,7 +43,7 @@ class LossVerdict(NamedTuple):
     keeps_loss: bool = False
     obstacle: str = ""
     least_samples: int = 1
-    fills: Mapping[Any, Callable[[int, int, Any], Any]] | None = None
+    fills: Mapping[Any, Filler] | None = None
     whole_steps: frozenset[int] = frozenset()
     pass_seconds: tuple[tuple[float, ...], ...] = ()
     fills_table: bool = False
@@ -82,7 +82,7 @@ class Slices:
         return self._controller.division.cut is not None
 
     @property
-    def fills(self) -> Mapping[Any, Callable[[int, int, Any], Any]] | None:
+    def fills(self) -> Mapping[Any, Filler] | None:
         """Those of the verdict, unless a framework has begun to train since."""
         training = self._controller.training
         return None if training.recipe.framework or training.is_run_by_trainer else self.verdict.fills
@@ -243,7 +243,8 @@ class Slices:
             order.filled[place.number] = len(batch)
             order.starts[place.number] = own.start
             found = self._add_whole(indices, batch, place)
-            found.fill = partial(fills[source], len(indices), len(batch))
+            found.loaded = batch if fills[source].loads_whole else indices
+            found.fill = partial(fills[source].fill, range(own.start, own.start + len(indices)), len(batch))
             return found
         if order.withheld is not None and (rest := [*batch[: own.start], *batch[own.stop :]]):
             order.withhold(rest)
@@ -254,7 +255,6 @@ class Slices:
         self._places[self._key] = place
         self._places.pop(self._key - _UNDER_WAY, None)
         found = SliceIndices(indices)
-        found.own = indices
         found.whole = whole
         found.key = self._key
         return found

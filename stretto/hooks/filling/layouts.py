@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeAlias
 from weakref import WeakKeyDictionary
@@ -28,6 +28,7 @@ class LoopLayout:
 
     Attributes:
         batches: by their source.
+        keeps_padding: by source, whether a slice is cut out of the collated batch, so that it has that one's padding.
         calls: the kinds of outermost calls of each module.
         draws: how often the loop draws each kind of noise with a row for each sample.
         counts: the rows of what it counts tokens in.
@@ -35,6 +36,7 @@ class LoopLayout:
     """
 
     batches: dict[object, Layout] = field(default_factory=dict)
+    keeps_padding: dict[object, bool] = field(default_factory=dict)
     calls: WeakKeyDictionary[nn.Module, list[CallLayout]] = field(default_factory=WeakKeyDictionary)
     draws: Counter[object] = field(default_factory=Counter)
     counts: dict[object, Rows] = field(default_factory=dict)
@@ -79,3 +81,10 @@ def fill_up(layout: Layout, own: int, size: int, tree: Any) -> Any:
     """Return a slice with the size of its batch; None if it has another layout, or lacks samples."""
     fill = Fill(own, size)
     return map_rows(lambda rows, x: rows.repeat(x, fill), layout, tree) if fits(layout, tree, own) else None
+
+
+def take_samples(layout: Layout, chosen: Sequence[int], size: int, tree: Any) -> Any:
+    """Return the ``chosen`` samples of a batch of this ``size``; None if it has another layout, or lacks samples."""
+    if not fits(layout, tree, size):
+        return None
+    return map_rows(lambda rows, x: rows.take(x, size, tuple(chosen)), layout, tree)

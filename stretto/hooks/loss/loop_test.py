@@ -218,6 +218,8 @@ class LoopTest:
                 raise MismatchError("its collate_fn returns a number that depends on the size of the batch")
             trial = collated if collated and has_other_sizes else trial
             fills = self._may_fill and not findings.fill_obstacle
+            if fills and has_other_sizes:
+                self._filling.layout.keeps_padding[batch.of_pass.source] = _may_keep_padding(comparison, trial, layout)
             try:
                 comparison.compare(trial, layout if fills else None, may_resize=has_other_sizes)
                 if fills and not self._allows_short and ordinal not in findings.pass_seconds:
@@ -241,6 +243,20 @@ class LoopTest:
         if not _has_only_rows(layout, batch.content):
             raise MismatchError("a tensor of its batch has no row for each sample")
         return None
+
+
+def _may_keep_padding(comparison: GradientComparison, collated: TrialSlices, layout: Layout) -> bool:
+    """Return whether rows of the whole batch can serve as slices.
+
+    They cannot if the collator sorts the samples, or if the model trims its outputs to the longest sample.
+    """
+    if not collated.keeps_order(layout):
+        return False
+    try:
+        comparison.compare(take_rows(collated.whole, layout, collated.samples), layout, may_resize=False)
+    except MismatchError:
+        return False
+    return True
 
 
 def _has_only_rows(layout: Layout, batch: Any) -> bool:

@@ -13,8 +13,9 @@ from torch import nn
 
 from ..data.passes import Pass
 from ..data.rank_data import RankData
+from ..data.slice_loading import Filler
 from ..filling.guards import Guards
-from ..filling.layouts import fill_up
+from ..filling.layouts import Layout, fill_up, take_samples
 from ..filling.loop import Filling
 from ..filling.rows import Fill
 from ..filling.whole_values import WholeValues
@@ -74,8 +75,12 @@ class PlainLoop:
         is_strict = self.is_filled(findings) or not self.allows_short
         return findings.obstacle or (findings.fill_obstacle if is_strict else "")
 
-    def list_fills(self) -> dict[Any, Callable[[int, int, Any], Any]]:
-        return {source: partial(fill_up, layout) for source, layout in self.filling.layout.batches.items()}
+    def list_fills(self) -> dict[Any, Filler]:
+        found = {}
+        for source, layout in self.filling.layout.batches.items():
+            loads_whole = self.filling.layout.keeps_padding.get(source, False)
+            found[source] = Filler(partial(_fill_from_batch if loads_whole else _fill_slice, layout), loads_whole)
+        return found
 
     @property
     def _can_gather(self) -> bool:
@@ -172,3 +177,12 @@ class PlainLoop:
             are_equal = len(own) != len(other) or all(map(partial(math.isclose, rel_tol=_ROUNDING), own, other))
             if not (are_equal or findings.has_python_data_in_loop):
                 findings.fill_obstacle = "its loss depends on a tensor from earlier steps that differs by machine"
+
+
+def _fill_slice(layout: Layout, places: range, size: int, own: Any) -> Any:
+    return fill_up(layout, len(places), size, own)
+
+
+def _fill_from_batch(layout: Layout, places: range, size: int, whole: Any) -> Any:
+    own = take_samples(layout, places, size, whole)
+    return None if own is None else _fill_slice(layout, places, size, own)

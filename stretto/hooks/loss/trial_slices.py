@@ -7,16 +7,22 @@ import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from torch import Tensor
+
 from ..calls.trees import leaves, list_tensors
 from ..data.random_streams import describe_generators
-from ..filling.layouts import Layout, fits, map_rows
+from ..filling.layouts import Layout, fits, map_rows, take_samples
 
 
 class TrialSlices(NamedTuple):
-    """A batch, and its slices with their numbers of samples."""
+    """A batch, and its slices with their numbers of samples.
+
+    ``of_reversed`` is what the collator makes of the same samples in reverse order.
+    """
 
     whole: Any
     slices: list[tuple[int, Any]]
+    of_reversed: Any = None
 
     @property
     def samples(self) -> int:
@@ -27,6 +33,12 @@ class TrialSlices(NamedTuple):
         rows = take_rows(self.whole, layout, self.samples)
         own, of_rows = (sorted(x.shape for x in list_tensors(one.slices)) for one in (self, rows))
         return own != of_rows
+
+    def keeps_order(self, layout: Layout) -> bool:
+        """Return whether the collator leaves each sample in its place. Some sort the samples by length."""
+        expected = list_tensors(take_samples(layout, range(self.samples)[::-1], self.samples, self.whole))
+        found = list_tensors(self.of_reversed)
+        return len(found) == len(expected) and all(map(Tensor.equal, found, expected))
 
     def has_other_numbers(self, layout: Layout) -> bool:
         """Return whether they have a count of their own beside their rows, which filling would not change."""
@@ -57,7 +69,8 @@ def collate_slices(collate: Callable[[Any], Any], samples: list[Any]) -> TrialSl
     samples = sorted(samples, key=_measure, reverse=True)  # The second slice then has the least padding.
     before = describe_generators()
     parts = [copy.deepcopy(samples[part.start : part.stop]) for part in _divide(len(samples))]
-    found = TrialSlices(collate(samples), [(len(part), collate(part)) for part in parts])
+    of_reversed = collate(copy.deepcopy(samples[::-1]))
+    found = TrialSlices(collate(samples), [(len(part), collate(part)) for part in parts], of_reversed)
     return found if before == describe_generators() else None
 
 
