@@ -228,9 +228,11 @@ def gets_its_masked_loss():
         yield before, loss.item(), (logits[labels >= 0].argmax(1) == labels[labels >= 0]).sum().item()
 
 
-def counts_its_padding(workers=0, fails_at=None):
+def counts_its_padding(workers=0, fails_at=None, *, renews_data=False):
     model, optimizer, loader = set_up_texts(pads=True, sorts=False, num_workers=workers)
     for epoch in range(2):
+        if renews_data:
+            loader = DataLoader(loader.dataset.copy(), 16, shuffle=True, collate_fn=loader.collate_fn)
         for number, (words, labels) in enumerate(loader):
             if (epoch, number) == fails_at and MACHINE == "1" and not Path("failed").exists():
                 Path("failed").touch()
@@ -534,10 +536,12 @@ def test_without_options_one_machine_trains_a_loop_whose_metric_would_be_an_esti
     torch.testing.assert_close(ended.saved(0), ended.saved("alone"))
 
 
-@pytest.mark.parametrize("workers", [0, 1])
-def test_without_options_a_slice_has_the_padding_of_its_batch(join, monkeypatch, workers):
+@pytest.mark.parametrize("arguments", [{}, {"workers": 1}, {"renews_data": True}], ids=str)
+def test_without_options_a_slice_has_the_padding_of_its_batch(join, monkeypatch, arguments):
+    """As with a large model, there is no time for optional comparisons."""
+    monkeypatch.setattr("stretto.hooks.loss.loop_test._FREE_SECONDS", 0)
     scripted_policy.share_if_possible(monkeypatch)
-    ended = join("counts_its_padding", file=__file__, chooses=True, workers=workers)
+    ended = join("counts_its_padding", file=__file__, chooses=True, **arguments)
     assert ended.code == 0 and "slice each batch" in ended.said and "trains alone" not in ended.said
     assert "estimates" not in ended.said and "It matches" in ended.said and "unless the loop" not in ended.said
     assert forked.ForkedPopen([sys.executable, __file__, "counts_its_padding", "alone"]).wait() == 0

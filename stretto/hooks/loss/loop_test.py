@@ -174,8 +174,9 @@ class LoopTest:
             findings.note_python_numbers(reference, forward.python_numbers)
             findings.older_tensors += [x for x in forward.older_tensors if not x.requires_grad]
             is_needed = reference.unchecked or findings.has_python_data_in_loop
-            if self._batch is not None and (is_needed or self._may_compare_again(self._batch)):
-                self._compare(findings, forward, loss, ordinal, self._batch)
+            batch = self._batch
+            if batch is not None and (is_needed or self._may_be_padded(batch) or self._may_compare_again(batch)):
+                self._compare(findings, forward, loss, ordinal, batch)
                 reference.unchecked = ""
         except MismatchError as error:
             # The script's own code has just run on a slice, so only the recording can be at fault for that.
@@ -189,6 +190,11 @@ class LoopTest:
                 cause = error if is_explained else f"its forward pass raises {type(error).__name__} when it is repeated"
                 reference.unchecked = f"its gradients could not be checked: {cause}"
         self._seconds += time.monotonic() - begun
+
+    def _may_be_padded(self, batch: _KeptBatch) -> bool:
+        """Return whether a loop with padded batches has a new dataset. Only a comparison lets that keep its padding."""
+        known = self._filling.layout.keeps_padding
+        return any(known.values()) and batch.of_pass.source not in known
 
     def _may_compare_again(self, batch: _KeptBatch) -> bool:
         is_cheap = self._seconds < max(_FREE_SECONDS, _PART_OF_TIME * (time.monotonic() - self._begun))
