@@ -185,6 +185,29 @@ def test_a_slice_keeps_the_padding_of_its_batch_unless_that_would_break_it(sorts
     assert_sliced_exactly(script, fills=True)
 
 
+@pytest.mark.slow
+def test_a_slice_has_its_own_padding_if_the_comparison_cannot_show_that_a_second_tensor_is_not_trimmed():
+    """In the tested batches, only the last sample has a short target."""
+
+    def collate(samples):
+        targets = [one["ids"][: one["length"]] for one in samples]
+        return pad_tokens(samples) | {"tokens": nn.utils.rnn.pad_sequence(targets, True, -100)}
+
+    def predict(x, tokens):
+        return trim(x.sum(1, keepdim=True).expand(-1, 5, -1), tokens)
+
+    script = Script(
+        lambda m, b: F.cross_entropy(predict(m(b.x), b.tokens).mT, b.tokens),
+        lambda: nn.Linear(6, 6, False),
+        collate_fn=collate,
+        batch=4,
+        steps=8,
+    )
+    for index, sample in enumerate(script.samples):
+        sample["length"] = 2 if index % 4 > (2 if index < 16 else 1) else 5
+    assert_sliced_exactly(script, fills=True)
+
+
 def make_clipped(limit=5):
     model = nn.Linear(6, 6)
     model.bias.register_hook(lambda gradient: gradient.clamp(-limit, limit))

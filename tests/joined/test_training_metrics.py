@@ -246,6 +246,31 @@ def counts_its_padding(workers=0, fails_at=None, *, renews_data=False):
                 yield size.item(), hits.float().mean(1).mean().item(), (hits.sum() / (labels >= 0).sum()).item()
 
 
+class MaskedLoss(nn.Module):
+    def forward(self, logits, labels, lengths):
+        longest = int(lengths.max())
+        losses = F.cross_entropy(logits.mT, labels, reduction="none")
+        return losses[:, :longest].sum() / (labels[:, :longest] >= 0).sum()
+
+
+def trims_to_its_longest_text(how):
+    model, optimizer, loader = set_up_texts(pads=True, sorts=False)
+    for words, labels in (batch for _ in range(2) for batch in loader):
+        logits = model(words)
+        lengths = (labels >= 0).sum(1)
+        if how == "in a module":
+            loss = MaskedLoss()(logits, labels, lengths)
+        else:
+            loss = F.cross_entropy(logits.flatten(0, 1), labels.flatten())
+        tokens = torch.zeros(())
+        if how == "by a mask":
+            tokens = (torch.arange(lengths.max()) < lengths[:, None]).sum()
+        elif how == "by a slice":
+            tokens = (labels[:, : lengths.max()] >= 0).sum()
+        update(optimizer, loss)
+        yield loss.item(), tokens.item()
+
+
 def reads_only_its_loss():
     model, optimizer, loader = set_up_texts()
     for number, (words, labels) in enumerate(loader):
@@ -549,7 +574,17 @@ def test_without_options_a_slice_has_the_padding_of_its_batch(join, monkeypatch,
         torch.testing.assert_close(ended.saved(machine), ended.saved("alone"), rtol=1e-4, atol=1e-5)
 
 
-def test_so_has_an_uneven_one_also_after_a_lost_machine(join):
+@pytest.mark.parametrize("how", ["by a mask", "by a slice", "in a module"])
+def test_without_options_no_metric_is_cut_off_at_the_longest_text_of_a_slice(join, monkeypatch, how):
+    scripted_policy.share_if_possible(monkeypatch)
+    ended = join("trims_to_its_longest_text", file=__file__, chooses=True, how=how)
+    assert ended.code == 0 and "reads a count before backward()" in ended.said and "Traceback" not in ended.said
+    words = [sys.executable, __file__, "trims_to_its_longest_text", "alone", f"how={how!r}"]
+    assert forked.ForkedPopen(words).wait() == 0
+    torch.testing.assert_close(ended.saved(0), ended.saved("alone"), rtol=1e-4, atol=1e-5)
+
+
+def test_an_uneven_slice_has_the_padding_of_its_batch_also_after_a_lost_machine(join):
     alone, ended = train(join, "counts_its_padding", "--share=2,2,1", fails_at=(0, 9))
     assert "restarted" in ended.said and "missed no sample" in ended.said
     torch.testing.assert_close(ended.saved(0), alone, rtol=1e-4, atol=1e-5)

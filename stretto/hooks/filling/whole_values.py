@@ -34,6 +34,7 @@ from ..shared.torch_internals import (
     innermost_dispatch_mode,
     is_alive,
     is_transforming,
+    name_arguments,
     name_operation,
     without_dispatch_modes,
     without_functions,
@@ -55,6 +56,7 @@ _UNFOLLOWED: Final = frozenset(("backward", "grad", "device", "dtype", *_OF_SIZE
 _ROUNDING: Final = 1e-4
 _BATCH: Final = "the batch"
 _UNREPEATABLE: Final = "they need a list, compiled code or padding, or more than sums and means of large tensors"
+_COUNT: Final = "the loop reads a count before backward()"
 _ROWS: Final = "the loop reads its predictions or labels before backward(), or beside lists or large inputs"
 _OFF: Final = b"off"
 """Tells the other machines that this one has only estimates, so that they do not wait for it."""
@@ -110,6 +112,7 @@ class WholeValues:
         self.tape.send_sum = self._send_sum
         self._operations = _Operations(self._on_operation)
         self._is_in_call = False
+        self._own_counts: list[int] = []  # Those of the slice that the loop's present call has read.
 
         # Both are false for good, once the loop has needed what the tape cannot compute.
         self._gives_numbers = True
@@ -458,7 +461,7 @@ class WholeValues:
         is_count = not (is_score or Origin.LOSS in value.origin)
         if is_count and self._passes_left:
             if not self._is_in_call:  # (there, PyTorch checks its arguments)
-                self._on_estimates("the loop reads a count before backward()", is_lasting=x.dtype != torch.bool)
+                self._on_estimates(_COUNT, is_lasting=x.dtype != torch.bool)
             return None
         if self._awaited and not self._receive(self._exchange(self.pack())):
             return None
@@ -492,6 +495,7 @@ class WholeValues:
                 self._add_gradients(list_tensors(args[0]), list_tensors(args[1]), result)
             return result
         if self.tape.follows_any((args, kwargs)):
+            self._own_counts = []
             self.tape.has_summed_selection = False
             self.tape.is_before_backward = self._passes_left > 0
             with assigned(self, "_is_in_call", True), self._operations:
@@ -530,10 +534,25 @@ class WholeValues:
             if name not in ("arange", "eye") and len(x) == self._fill.size:
                 value.samples = mark_filled(x, Rows(x.ndim), self._fill)
 
+    def _check_length(self, operation: Any, args: Any, kwargs: Any) -> None:
+        """Give up if a count of the slice becomes a length, as in ``arange(lengths.max())`` or ``x[:, :longest]``.
+
+        The tape would repeat that with the same length, which cuts off the longer samples of other machines.
+        """
+        has_length = name_operation(operation) in ("arange", "slice")
+        if has_length and name_arguments(operation, args, kwargs).get("end") in self._own_counts:
+            self._on_estimates(_COUNT, is_lasting=True)
+            self._give_up()
+
     def _on_operation(self, operation: Any, args: Any, kwargs: Any) -> Any:
         if torch.Tag.data_dependent_output in operation.tags:  # (as in item(), or with a tensor as an index)
-            args = map_leaves(lambda x: self.read(x) if isinstance(x, Tensor) else x, args)
-            return operation(*args, **kwargs)
+            read = map_leaves(lambda x: self.read(x) if isinstance(x, Tensor) else x, args)
+            result = operation(*read, **kwargs)
+            if type(result) is int and read[0] is args[0] and self.tape.follows_samples(args):
+                self._own_counts.append(result)
+            return result
+        if self._own_counts:
+            self._check_length(operation, args, kwargs)
         with without_functions():
             result = self.tape.call(operation, args, kwargs)
         if (name := name_operation(operation)) in _FACTORIES or name in _DRAWS:  # (inside a module)

@@ -224,8 +224,9 @@ class LoopTest:
                 raise MismatchError("its collate_fn returns a number that depends on the size of the batch")
             trial = collated if collated and has_other_sizes else trial
             fills = self._may_fill and not findings.fill_obstacle
-            if fills and has_other_sizes:
-                self._filling.layout.keeps_padding[batch.of_pass.source] = _may_keep_padding(comparison, trial, layout)
+            keeps_padding = self._filling.layout.keeps_padding
+            if fills and has_other_sizes and keeps_padding.get(batch.of_pass.source, True):
+                keeps_padding[batch.of_pass.source] = _may_keep_padding(comparison, trial, layout)
             try:
                 comparison.compare(trial, layout if fills else None, may_resize=has_other_sizes)
                 if fills and not self._allows_short and ordinal not in findings.pass_seconds:
@@ -254,9 +255,10 @@ class LoopTest:
 def _may_keep_padding(comparison: GradientComparison, collated: TrialSlices, layout: Layout) -> bool:
     """Return whether rows of the whole batch can serve as slices.
 
-    They cannot if the collator sorts the samples, or if the model trims its outputs to the longest sample.
+    They cannot if the collator sorts the samples, or if the script trims a tensor to the longest sample. Only slices
+    that lack the longest sample of each tensor show that.
     """
-    if not collated.keeps_order(layout):
+    if not (collated.narrows_all and collated.keeps_order(layout)):
         return False
     try:
         comparison.compare(take_rows(collated.whole, layout, collated.samples), layout, may_resize=False)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from torch import Tensor
@@ -17,12 +18,15 @@ from ..filling.layouts import Layout, fits, map_rows, take_samples
 class TrialSlices(NamedTuple):
     """A batch, and its slices with their numbers of samples.
 
-    ``of_reversed`` is what the collator makes of the same samples in reverse order.
+    Attributes:
+        of_reversed: what the collator makes of the same samples in reverse order.
+        narrows_all: whether each tensor that has padding has less of it in some slice.
     """
 
     whole: Any
     slices: list[tuple[int, Any]]
     of_reversed: Any = None
+    narrows_all: bool = False
 
     @property
     def samples(self) -> int:
@@ -68,10 +72,31 @@ def collate_slices(collate: Callable[[Any], Any], samples: list[Any]) -> TrialSl
     """Make a batch and its slices from the same samples. Return None if ``collate`` is random."""
     samples = sorted(samples, key=_measure, reverse=True)  # The second slice then has the least padding.
     before = describe_generators()
-    parts = [copy.deepcopy(samples[part.start : part.stop]) for part in _divide(len(samples))]
-    of_reversed = collate(copy.deepcopy(samples[::-1]))
-    found = TrialSlices(collate(samples), [(len(part), collate(part)) for part in parts], of_reversed)
+
+    def collate_copies(some: list[Any]) -> Any:
+        return collate(copy.deepcopy(some))
+
+    found = TrialSlices(
+        collate_copies(samples),
+        [(len(part), collate_copies(samples[part.start : part.stop])) for part in _divide(len(samples))],
+    )
+    whole = _list_widths(found.samples, found.whole)
+    if any(narrowed := _find_narrower(whole, found.slices)):
+        with suppress(Exception):  # (a collator may fail on a single sample)
+            padded = _find_narrower(whole, ((1, collate_copies([one])) for one in samples))
+            found = found._replace(of_reversed=collate_copies(samples[::-1]), narrows_all=narrowed == padded)
     return found if before == describe_generators() else None
+
+
+def _list_widths(samples: int, batch: Any) -> list[float]:
+    """Return the elements per sample of each tensor."""
+    return [x.numel() / samples for x in list_tensors(batch)]
+
+
+def _find_narrower(widths: list[float], slices: Iterable[tuple[int, Any]]) -> list[bool]:
+    """Return for each of a batch's tensors whether some slice has it narrower."""
+    of_slices = [_list_widths(*one) for one in slices]
+    return [min(others) < width for width, *others in zip(widths, *of_slices, strict=False)]
 
 
 def _measure(sample: Any) -> int:
