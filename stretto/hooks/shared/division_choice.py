@@ -13,6 +13,11 @@ class Choice(NamedTuple):
     division: str
     reason: Reason | None = None
 
+    @property
+    def obstacle(self) -> Reason | None:
+        """The reason, if it speaks against shared steps."""
+        return None if self.division in (SLICES, BATCHES) else self.reason
+
 
 def choose(wanted: str, recipe: Recipe, machines: int) -> Choice:
     """Return the division for a complete recipe. ``wanted`` is the value of ``--divide``, or a fixed division."""

@@ -13,7 +13,6 @@ from stretto.hooks.messages.leader import RETRY, Decision
 from stretto.hooks.settings import ALLREDUCE_BY_BITS
 from stretto.hooks.shared.division_choice import choose
 from stretto.hooks.shared.reasons import Cause, Reason, because
-from stretto.hooks.shared.recipes import BATCHES, SLICES
 from stretto.hooks.shared.shortcuts import SLICING
 from stretto.joined.protocol import attendance, rates
 from stretto.joined.protocol.attendance import is_current
@@ -415,8 +414,7 @@ def _find_obstacle(data: DataState, config: RunConfig) -> Reason | None:
     if SLICING in config.disabled_shortcuts and data.recipe.micro_batches == 1:
         return because(Cause.NO_SLICES)
     if not can_share_steps(config, data):
-        choice = choose("auto", data.recipe, config.machines)
-        return None if choice.division in (SLICES, BATCHES) else choice.reason  # (a save does not keep the obstacle)
+        return choose("auto", data.recipe, config.machines).obstacle
     return because(Cause.UNTIMED_BATCH_NORM) if data.has_batch_norm and not data.pass_seconds else None
 
 
