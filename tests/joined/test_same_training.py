@@ -11,6 +11,7 @@ import torch
 from stopped_jobs import Stop, list_differences, read_folder
 from stopped_jobs import jobs as jobs
 from stopped_jobs import real_pace_jobs as real_pace_jobs
+from support import scripted_policy
 from support.launched_scripts import wait_until
 from support.ports import free_port
 from support.ssh_lab import open_lab
@@ -126,6 +127,7 @@ def test_two_interrupted_folds_each_continue_their_own_save_and_get_their_own_fi
     training = jobs(source=FOLDS)
     if is_local:
         use_local_copies(training)
+        scripted_policy.follow(monkeypatch, lambda _: "alone")
     training.run(Stop(0.6))
     monkeypatch.setenv("FOLD", "1")
     run_alone(training)
@@ -136,6 +138,18 @@ def test_two_interrupted_folds_each_continue_their_own_save_and_get_their_own_fi
         code, said = say_last(training)
         assert code == 0 and REPLAYS in said and OTHER not in said
     assert has_output_of_script_alone(training)
+
+
+def test_a_fold_with_shared_steps_fails_if_another_fold_has_replaced_a_file_that_it_reads(jobs, monkeypatch):
+    """Unlike one machine, it does not begin its training again."""
+    scripted_policy.share_if_possible(monkeypatch)
+    training = use_local_copies(jobs(source=FOLDS))
+    training.run(Stop(0.6))
+    monkeypatch.setenv("FOLD", "1")
+    training.run(Stop(0))
+    monkeypatch.setenv("FOLD", "0")
+    code, said = say_last(training)
+    assert code == 5 and REPLAYS in said and "'out/early.pt' is not what the run has written" in said
 
 
 def test_a_sweep_that_begins_again_with_a_finished_fold_leaves_the_save_of_the_next_one(jobs, monkeypatch):
