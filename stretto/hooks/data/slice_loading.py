@@ -1,6 +1,6 @@
 """Loads a slice, and fills it if the loop is to see batches of its own size. That happens in the data worker.
 
-A slice that is to have the padding of its batch is cut out of the whole batch, so each machine loads all its samples.
+To keep the padding of its batch, a slice may be cut out of the collated batch. Each machine then loads all samples.
 
 A collator may drop unreadable samples. If a slice cannot be filled for that reason, the script gets the whole batch,
 which counts for all machines. If a short slice has no sample left, it gets the whole batch too, which does not count.

@@ -112,7 +112,7 @@ class WholeValues:
         self.tape.send_sum = self._send_sum
         self._operations = _Operations(self._on_operation)
         self._is_in_call = False
-        self._own_counts: list[int] = []  # Those of the slice that the loop's present call has read.
+        self._own_counts: list[int] = []  # What the loop's present call has read of the slice, such as lengths.
 
         # Both are false for good, once the loop has needed what the tape cannot compute.
         self._gives_numbers = True
@@ -548,7 +548,8 @@ class WholeValues:
         if torch.Tag.data_dependent_output in operation.tags:  # (as in item(), or with a tensor as an index)
             read = map_leaves(lambda x: self.read(x) if isinstance(x, Tensor) else x, args)
             result = operation(*read, **kwargs)
-            if type(result) is int and read[0] is args[0] and self.tape.follows_samples(args):
+            is_of_slice = read[0] is args[0]  # (read() has returned no whole value)
+            if type(result) is int and is_of_slice and self.tape.follows_samples(args):
                 self._own_counts.append(result)
             return result
         if self._own_counts:

@@ -192,7 +192,10 @@ class LoopTest:
         self._seconds += time.monotonic() - begun
 
     def _may_be_padded(self, batch: _KeptBatch) -> bool:
-        """Return whether a loop with padded batches has a new dataset. Only a comparison lets that keep its padding."""
+        """Return whether a loop with padded batches has a new dataset.
+
+        Its slices keep the padding of their batches only after a comparison.
+        """
         known = self._filling.layout.keeps_padding
         return any(known.values()) and batch.of_pass.source not in known
 
